@@ -42,7 +42,6 @@ class NodeVolumes:
         self._base = base
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
-        self.standbys: StandbyLoop | None = None
         self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
         self.transfers = Transfers(
             node_id=base.node_id,
@@ -112,7 +111,7 @@ class NodeVolumes:
         """Return the background loops for volumes. A node without Docker has none."""
         if not self.has_docker:
             return {}
-        self.standbys = StandbyLoop(
+        standbys = self.backups.standbys = StandbyLoop(
             node_id=node.id,
             states=outside.feed,
             caught_up=outside.feed.caught_up,
@@ -136,7 +135,7 @@ class NodeVolumes:
         self.transfers.wait_until_held = node.wait_until_held
         self.operations = loops.operations
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
-        by_name["volume standby rounds"] = self.standbys.run
+        by_name["volume standby rounds"] = standbys.run
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),

@@ -164,3 +164,21 @@ def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOpe
         and operation.request.source == node_id
         and (volume_set := set_of(state, node_id, operation.request.names[0])) is not None
     ]
+
+
+def may_freeze(state: ClusterState, task: Task) -> bool:
+    """Return True if a running backup or a standby may freeze the task."""
+    storage = state.storage
+    copied = [one.names for one in storage.standbys if one.source == task.node_id]
+    copied += [
+        operation.request.names
+        for operation in storage.active()
+        if (operation.request.kind, operation.request.source)
+        == (OperationKind.BACKUP, task.node_id)
+    ]
+    names = {name for of_set in copied for name in of_set}
+    return bool(names) and any(
+        task in tasks_of_set(state, volume_set)
+        for volume_set in sets_on(state, task.node_id)
+        if not names.isdisjoint(volume_set.names)
+    )

@@ -12,14 +12,12 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
-from typing import cast
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import Body
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
@@ -80,6 +78,7 @@ class StandbyLoop:
         self._pulling = asyncio.Semaphore(rounds.RECENT_ROUNDS_MAX)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stopping: set[str] = set()  # the ids of the tasks that have been cancelled
+        self._names: dict[str, tuple[str, ...]] = {}
         self._paces: dict[str, _Pace] = {}
         self._read: list[str] = []  # the copy id of each open reading() block
 
@@ -131,12 +130,15 @@ class StandbyLoop:
 
     def _reconcile(self, state: ClusterState, group: asyncio.TaskGroup) -> None:
         own = [one for one in state.storage.standbys if one.target == self._node_id]
+        # A standby keeps its id when it loses a volume, but its transfer must then be replaced.
+        earlier, self._names = self._names, {one.id: one.names for one in own}
         wanted = [one.id for one in own if rounds.may_run(state, one)]
         self._tasks = {id_: task for id_, task in self._tasks.items() if not task.done()}
         self._stopping.intersection_update(self._tasks)
         self._paces = {one.id: self._paces.get(one.id) or _Pace() for one in own}
         for id_, task in self._tasks.items():
-            if id_ not in wanted and id_ not in self._stopping:
+            is_outdated = id_ not in wanted or earlier.get(id_) != self._names[id_]
+            if is_outdated and id_ not in self._stopping:
                 self._stopping.add(id_)
                 task.cancel()
         for id_ in wanted:
@@ -242,7 +244,7 @@ class StandbyLoop:
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""
         try:
-            proposed = await self._propose(cast("Body", record), actor=f"node:{self._node_id}")
+            proposed = await self._propose(record, actor=f"node:{self._node_id}")
         except (Unavailable, OutcomeUnknown) as error:
             _log.debug("standby_round_unrecorded id=%s cause=%s", record.id, error)
             return None

@@ -21,10 +21,11 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import LaunchCopy, Observation, lease_expired
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import OperationKind, OperationStep
+from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
+from cube.model.volume_sets import may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
@@ -531,7 +532,10 @@ class WorkerLoop:
         self._inputs.put_nowait(named(probe, result))
 
     def _may_freeze(self, probe: do.Probe) -> bool:
-        return may_freeze(self._states.state, self._node_id, probe.task_id)
+        """Return True if a backup or a standby's round may freeze the task at any moment."""
+        state = self._states.state
+        task = state.tasks.get(probe.task_id)
+        return task is not None and may_freeze(state, task)
 
     async def _report(self, report: do.Report) -> None:
         for item in report.reports:

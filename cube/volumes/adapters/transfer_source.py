@@ -178,7 +178,9 @@ async def until(states: States, is_true: Callable[[ClusterState], bool]) -> None
 
 
 async def until_ended(states: States, purpose: StartVolumeOperation | Standby) -> None:
-    await until(states, lambda state: not _served(state, purpose.id, purpose.source, purpose.target))
+    await until(
+        states, lambda state: not _served(state, purpose.id, purpose.source, purpose.target)
+    )
 
 
 def _served(

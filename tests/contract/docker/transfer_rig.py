@@ -14,9 +14,10 @@ from aiohttp import web
 from cube.agent.listening import ApiServer
 from cube.config.settings import BindSection
 from cube.drivers.docker.engine.engine import Engine
+from cube.host.system_clock import SystemClock
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.job import DriverName, MountSpec, MountType
+from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -27,6 +28,8 @@ from cube.model.storage.operations import (
 )
 from cube.ports.volumes import CopyProgress
 from cube.trust.adapters.tls import CA, NodeTls
+from cube.volumes.adapters.freezer import Freezer
+from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.adapters.transfer_sockets import TransferTls
@@ -112,19 +115,36 @@ class Move:
             directory = self._directory / str(len(self.nodes))
             tls = transfer_tls(directory, self.authority, node_id, issuer)
         toolbox = Toolbox(self.engine, self.rig.cluster_id, NodeId(f"tools-{len(self.nodes)}"))
+        staging = EngineStaging(
+            toolbox=toolbox,
+            disk=EngineVolumeDisk(toolbox),
+            freezer=Freezer(toolbox, self._directory / f"frozen-{len(self.nodes)}"),
+            clock=SystemClock(),
+            node_id=node_id,
+        )
         self.nodes.append(
-            Transfers(node_id=node_id, states=self.machine, tls=tls, toolbox=lambda: toolbox)
+            Transfers(
+                node_id=node_id,
+                states=self.machine,
+                tls=tls,
+                toolbox=lambda: toolbox,
+                staging=lambda: staging,
+            )
         )
         return self.nodes[-1]
 
-    async def start(self, wire: Wire, port: int) -> None:
+    async def start(self, wire: Wire, port: int, options: VolumeOptions | None) -> None:
         self.wire = wire
         for node in (facts("n1", http_address=f"{HOST}:{port}"), facts("n2"), facts("n3")):
             self.machine.do(c.RegisterNode(node))
         mounts = tuple(MountSpec(MountType.VOLUME, f"/{name}", name) for name in self.names)
         database = group(driver=DriverName.DOCKER, image=IMAGE, mounts=mounts, stop_timeout_ms=0)
-        self.machine.running(job("shop", {"db": database}), "n1")
-        assert self.machine.do(self.request) == Done()
+        self._job = job("shop", {"db": database})
+        self.machine.running(self._job, "n1")
+        if options is None:
+            assert self.machine.do(self.request) == Done()
+        else:
+            self.set_options(options)
         disk = EngineVolumeDisk(Toolbox(self.engine, self.rig.cluster_id, SOURCE))
         self.directories: list[tuple[Path, Path]] = []
         for name in self.names:
@@ -134,6 +154,10 @@ class Move:
             found = [Path(self.rig.client.inspect_volume(one)["Mountpoint"]) for one in both]
             self.directories.append((found[0], found[1]))
         self.source, self.copy = self.directories[0]
+
+    def set_options(self, options: VolumeOptions) -> None:
+        volumes = dict.fromkeys(self.names, options)
+        self.machine.submit(msgspec.structs.replace(self._job, volumes=volumes))
 
     async def copy_live(self) -> int:
         return await self.transfer.copy_live(self.progress.append)
@@ -158,7 +182,10 @@ class Move:
 
 
 @contextlib.asynccontextmanager
-async def started_move(rig: DockerRig, directory: Path, *, has_tls: bool) -> AsyncIterator[Move]:
+async def started_move(
+    rig: DockerRig, directory: Path, *, has_tls: bool, options: VolumeOptions | None = None
+) -> AsyncIterator[Move]:
+    """Yield a move. With `options`, the volumes get these, and the move is not yet in the log."""
     move = Move(rig, directory, has_tls=has_tls)
     protocols = {FIRST_BYTE: move.serving.admit}
     bind = BindSection(address=HOST, http=0)
@@ -169,7 +196,7 @@ async def started_move(rig: DockerRig, directory: Path, *, has_tls: bool) -> Asy
         stack.push_async_callback(server.close)
         wire = Wire(server.port)
         proxy = await stack.enter_async_context(await asyncio.start_server(wire.carry, HOST, 0))
-        await move.start(wire, proxy.sockets[0].getsockname()[1])
+        await move.start(wire, proxy.sockets[0].getsockname()[1], options)
         try:
             yield move
         finally:

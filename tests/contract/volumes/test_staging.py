@@ -23,6 +23,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.volumes.adapters import staging
+from cube.volumes.core import staging_scripts
 from tests.contract.volumes.backup_rig import PATIENCE_MS, BackupRig, describe, plant_odd_files
 from tests.support.waiting import until
 
@@ -156,9 +157,8 @@ async def test_copy_is_discarded_when_unfrozen_process_writes(
     monkeypatch.setattr(staging, "ROUNDS_MAX", 1)
     volume = await node.new_volume()
     # The copying waits for a write to happen, and then continues.
-    wait = "touch /notes/all/began; until [ -e db/written ]; do sleep 0.01; done;"
-    monkeypatch.setattr(staging, "_COPY_CHANGES", wait + "true")
-    monkeypatch.setattr(staging, "_CLONE", wait + "true")
+    wait = "touch /notes/all/began; until [ -e /volumes/db/written ]; do sleep 0.01; done;"
+    monkeypatch.setattr(staging_scripts, "COPY_FINAL", wait + "true")
 
     async def write() -> None:
         await until(lambda: list(node.path(volume).parents[1].glob("cube-staging-*/*/began")))
