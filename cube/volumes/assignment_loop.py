@@ -11,6 +11,7 @@ from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
+from cube.model.storage.standbys import AssignStandby, EndStandby
 from cube.ports.clock import Clock
 from cube.scheduler.standbys import next_change
 
@@ -46,17 +47,18 @@ class AssignmentLoop:
         await self._caught_up.wait()
         while True:
             state = self._states.state
-            if not state.volumes:
+            change = next_change(state, self._node_id, self._clock.now_ms(), self._new_seed())
+            if change is not None and await self._apply(change):
+                continue
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            # Only an existing standby can become due for a change while the state stays the same.
+            if change is None and all(
+                one.source != self._node_id for one in state.storage.standbys
+            ):
                 await self._states.changed(state.index)
-            elif not await self._make_change():
-                await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def _make_change(self) -> bool:
-        """Propose the next change, if there is one. Return True if it was applied."""
-        now_ms = self._clock.now_ms()
-        change = next_change(self._states.state, self._node_id, now_ms, self._new_seed())
-        if change is None:
-            return False
+    async def _apply(self, change: AssignStandby | EndStandby) -> bool:
+        """Propose the change. Return True if it was applied."""
         try:
             proposed = await self._propose(change, actor=f"node:{self._node_id}")
         except (Unavailable, OutcomeUnknown) as error:

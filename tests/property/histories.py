@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
+from typing import Any
 
 import msgspec
 from hypothesis import strategies as st
@@ -40,12 +42,14 @@ from cube.model.security.join_tokens import join_token_id
 from cube.model.security.rotation import ResealedValue, RotationPhase
 from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
 from cube.model.storage import operations as v
+from cube.model.storage import standbys as sb
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.volume_sets import sets_on
 from cube.statemachine.apply import apply
 from tests.support.builders import facts, group, job
 
+Draw = Callable[[st.SearchStrategy[Any]], Any]
 NAMES = st.sampled_from(["a", "b", "c"])  # "c" is a cron job
 GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
@@ -414,18 +418,27 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
         ),
         st.builds(v.ForgetVolumeCopy, NODES, VOLUMES),
+        st.builds(
+            sb.AssignStandby, id=OPERATIONS, source=NODES, target=NODES, names=st.tuples(VOLUMES)
+        ),
+        st.builds(sb.EndStandby, OPERATIONS),
+        st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
+        st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
+        st.builds(sb.AcknowledgeFailover, OPERATIONS),
         st.builds(v.ClaimRepository, st.just(""), NODES),
         st.builds(v.RecordNewRepository, st.just("1d"), st.just(b"")),
         st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),
     )
 
 
-def likely_operation(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
+def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
     """Draw the next step of an active volume operation, or the start of a new operation."""
     for operation in state.storage.active():
         kind = operation.request.kind
         if kind is v.OperationKind.MOVE and operation.step is v.OperationStep.COPYING:
             return v.AdvanceVolumeOperation(operation.id, v.OperationStep.HOLDING)
+        if kind is v.OperationKind.FAILOVER and operation.step is v.OperationStep.COPYING:
+            return sb.FenceFailover(term=1, id=operation.id, silent_ms=100_000)
         record = v.BackupRecord(snapshot="snapshot", at_ms=state.now_ms)
         backup = record if kind is v.OperationKind.BACKUP else None
         return v.AdvanceVolumeOperation(operation.id, v.OperationStep.DONE, backup=backup)
@@ -438,8 +451,41 @@ def likely_operation(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
         kind=kind,
         names=found.names,
         source=found.node_id,
-        target=found.node_id if kind is v.OperationKind.BACKUP else draw(NODES),
+        target=found.node_id if kind is v.OperationKind.BACKUP else draw(_nodes(state)),
         snapshot="snapshot" if kind is v.OperationKind.RESTORE else "",
+    )
+
+
+def _nodes(state: ClusterState) -> st.SearchStrategy[NodeId]:
+    return st.sampled_from([*sorted(state.nodes), NodeId("id-n3")])
+
+
+def likely_standby(draw: Draw, state: ClusterState) -> c.Body | None:
+    """Draw a command that leads a volume set towards a failover, or that changes its standby."""
+    if state.storage.active():
+        return likely_operation(draw, state)
+    sets = [found for node_id in sorted(state.nodes) for found in sets_on(state, node_id)]
+    step = draw(st.sampled_from(["on", "on", "on", "round", "assign", "end"]))
+    if step == "assign" or not state.storage.standbys:
+        if not sets:
+            return None
+        found, id_ = draw(st.sampled_from(sets)), f"standby{state.index}"
+        target = draw(_nodes(state))
+        return sb.AssignStandby(id=id_, source=found.node_id, target=target, names=found.names)
+    standby = draw(st.sampled_from(state.storage.standbys))
+    if step == "end":
+        return sb.EndStandby(standby.id)
+    if step == "round" or standby.copy is None:
+        copy = sb.StandbyCopy(node_id=standby.target, copy_id=standby.spare_id, at_ms=state.now_ms)
+        return sb.RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy)
+    if standby.source in state.nodes and state.nodes[standby.source].status is not NodeStatus.DOWN:
+        return c.SetNodeStatus(1, standby.source, NodeStatus.DOWN)
+    return v.StartVolumeOperation(
+        id=f"operation{state.index}",
+        kind=v.OperationKind.FAILOVER,
+        names=standby.names,
+        source=standby.source,
+        target=standby.copy.node_id,
     )
 
 
@@ -584,9 +630,9 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
     jobs = sorted(state.jobs.values(), key=lambda job: job.id)
     tasks = sorted(state.tasks.values(), key=lambda task: task.id)
     kinds = ["place", "place", "report", "report", "down", "stop", "reap", "run", "run", "secret"]
-    kind = draw(st.sampled_from([*kinds, "image", "volume", "volume"]))
-    if kind == "volume":
-        return likely_operation(draw, state)
+    kind = draw(st.sampled_from([*kinds, "image", "volume", "volume", "standby", "standby"]))
+    if kind in ("volume", "standby"):
+        return (likely_operation if kind == "volume" else likely_standby)(draw, state)
     if kind == "image":
         reference = draw(st.sampled_from(["1", *IMAGE_DIGESTS]))
         return c.RemoveImage("app", reference) if draw(st.booleans()) else draw(image_bodies())

@@ -38,6 +38,7 @@ def violations(state: ClusterState) -> list[str]:
         *_runs(state),
         *_nodes(state),
         *_volumes(state),
+        *_standbys(state),
         *_outcomes(state),
         *_trust(state),
         *_stored(state),
@@ -375,6 +376,31 @@ def _volumes(state: ClusterState) -> list[str]:
             home = state.volume(job.volumes_id, *record)
             if home is None or home.node_id != task.node_id:
                 problems.append(f"task {task.id} is not where its volume {record[2]} is")
+    return problems
+
+
+def _standbys(state: ClusterState) -> list[str]:
+    storage, problems = state.storage, []
+    volumes = [(one.source, name) for one in storage.standbys for name in one.names]
+    if len(set(volumes)) < len(volumes):
+        problems.append("a volume has two standbys")
+    roles = [place for one in storage.standbys for place in one.docker_volumes()]
+    roles += [(one.node_id, one.name, one.copy_id) for one in storage.discarded]
+    kept = {(one.node_id, one.name, one.copy_id) for one in storage.copies()}
+    if len(set(roles)) < len(roles) or not kept.isdisjoint(roles):
+        problems.append("a standby's Docker volume is also current, set aside or discarded")
+    if any(node_id not in state.nodes for node_id, _, _ in roles):
+        problems.append("a standby's Docker volume is on a removed node")
+    for standby in storage.standbys:
+        current = tuple(storage.data_of(standby.source, name).copy_id for name in standby.names)
+        if not current or current != standby.source_copy_ids:
+            problems.append(f"standby {standby.id} follows data that is no longer current")
+        if standby.copy is not None and not set(standby.copy.names) <= set(standby.names):
+            problems.append(f"the copy of standby {standby.id} has other volumes")
+    for operation in storage.active():
+        source = state.nodes.get(operation.request.source)
+        if operation.request.kind == "failover" and source and source.status == "ready":
+            problems.append(f"failover {operation.id} continues although its node is back")
     return problems
 
 

@@ -48,6 +48,7 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
         return Rejected(RejectReason.REFUSED, "a lease of the old node may not have ended")
     # The entry was stamped after the silence was measured, so this is never too early.
     last_seen_ms = max(0, draft.now_ms - body.silent_ms)
+    last_seen_ms = state.trust.removed_nodes.get(request.source, last_seen_ms)
     stopped_by_ms = last_seen_ms + leases.wait_ms if leases.wait_ms else draft.now_ms
     if leases.unleased or request.source not in state.nodes:
         stopped_by_ms = 0  # the records of a removed node's tasks are gone, leased or not
@@ -81,7 +82,7 @@ def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
     if failover.is_acknowledged:
         return Done(changed=False)
     earlier = [one.id for one in draft.storage.failovers if one.is_acknowledged]
-    dropped = earlier[: -(ACKNOWLEDGED_FAILOVERS_MAX - 1)]
+    dropped = [*earlier, failover.id][:-ACKNOWLEDGED_FAILOVERS_MAX]
     kept = tuple(
         msgspec.structs.replace(one, is_acknowledged=True) if one is failover else one
         for one in draft.storage.failovers

@@ -1,0 +1,218 @@
+"""Tests for the choice of standbys, and for the decision to fail over."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+
+from cube.model import commands as c
+from cube.model.job import VolumeOptions
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Done
+from cube.model.resources import Resources
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
+from cube.scheduler.failovers import Blocker, Outlook, failover_outlook, next_step
+from cube.scheduler.standbys import next_change
+from tests.support.builders import facts, group, job
+from tests.support.failovers import AUTOMATIC, LEASE_MS, MANUAL, StandbyCluster, database
+from tests.support.volume_operations import advance, start, volumes
+
+Event = Callable[[StandbyCluster], object]
+TEN_MINUTES_MS = 600_000
+
+
+def targets(cluster: StandbyCluster) -> list[str]:
+    """Apply node a's changes until there are none, and return the standbys' nodes."""
+    for _ in range(5):
+        state = cluster.state
+        change = next_change(state, cluster.node("a"), cluster.now_ms, str(state.index))
+        if change is None:
+            return [state.name_of_node(one.target) for one in state.storage.standbys]
+        assert cluster.do(change) == Done()
+    raise AssertionError("the changes do not end")
+
+
+def fill(cluster: StandbyCluster) -> None:
+    cluster.running(job("big", {"g": group(resources=Resources(3950, 0, 0))}), "b")
+
+
+def take_name(cluster: StandbyCluster) -> None:
+    cluster.running(job("rival", {"g": group(mounts=volumes("data"))}), "b")
+
+
+def fail_rounds(code: FailureCode) -> Event:
+    return lambda cluster: [cluster.round(code) for _ in range(3)]
+
+
+def test_standby_is_never_on_the_same_host() -> None:
+    cluster = StandbyCluster(target="")
+    cluster.do(c.RegisterNode(facts("b", advertise="host-a")))
+    assert targets(cluster) == ["c"]
+
+
+def test_volume_that_a_group_mounts_on_every_node_gets_no_standby() -> None:
+    cluster = StandbyCluster(target="")
+    cluster.submit(job("agent", {"g": group(mounts=volumes("data"), everywhere=True)}))
+    assert targets(cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("event", "at_once", "later"),
+    [
+        (lambda cluster: None, "b", "b"),
+        (lambda cluster: cluster.down("b"), "b", "c"),
+        (fail_rounds(FailureCode.NO_SPACE), "b", "c"),
+        (fail_rounds(FailureCode.FREEZE_TOO_LONG), "b", "b"),
+        (lambda cluster: cluster.do(c.SetDrain(cluster.node("b"), 1_000)), "c", "c"),
+        (lambda cluster: cluster.remove_node("b"), "c", "c"),
+        (fill, "c", "c"),
+        (take_name, "c", "c"),
+        (lambda cluster: [cluster.down(name) for name in "bcd"], "b", "b"),
+        (lambda cluster: [cluster.down(name) for name in "ab"], "b", "b"),
+        (lambda cluster: cluster.do(c.DeleteJob("db")), "b", "b"),
+        (lambda cluster: cluster.submit(database(options=VolumeOptions(standby_ms=0))), "", ""),
+    ],
+)
+def test_standby_is_replaced_at_once_or_after_ten_minutes(
+    event: Event, at_once: str, later: str
+) -> None:
+    cluster = StandbyCluster()
+    event(cluster)
+    cluster.now_ms += TEN_MINUTES_MS - 1
+    assert targets(cluster) == list(at_once)
+    cluster.now_ms += 10_001
+    assert targets(cluster) == list(later)
+
+
+def test_set_that_has_grown_keeps_its_target_and_its_old_copy() -> None:
+    cluster = StandbyCluster(target="d")
+    cluster.submit(database("data", "logs"))
+    cluster.roll()
+    assert targets(cluster) == ["d"]
+    assert cluster.standby.copy is not None
+    assert (cluster.standby.names, cluster.standby.copy.names) == (("data", "logs"), ("data",))
+
+
+def outlook(cluster: StandbyCluster, home: str = "a") -> Outlook:
+    return failover_outlook(cluster.state, cluster.volume_set(home), cluster.now_ms)
+
+
+def step(cluster: StandbyCluster, silent_ms: int) -> FenceFailover | StartVolumeOperation | None:
+    silence = {cluster.node("a"): silent_ms}
+    return next_step(cluster.state, cluster.now_ms, cluster.term, str(cluster.state.index), silence)
+
+
+def wait(cluster: StandbyCluster, duration_ms: int) -> None:
+    cluster.now_ms += duration_ms
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "blocker"),
+    [
+        (lambda cluster: wait(cluster, 35_000), None, None),
+        (lambda cluster: wait(cluster, 35_001), None, Blocker.TOO_OLD),
+        (lambda cluster: cluster.submit(database(options=MANUAL)), None, Blocker.NO_MAX_LOSS),
+        (lambda cluster: cluster.remove_node("b"), None, Blocker.NO_COPY),
+        (lambda cluster: cluster.do(c.StopJob("db")), None, Blocker.NOT_NEEDED),
+        (lambda cluster: cluster.do(c.ScaleJob("db", {"g": 0})), None, Blocker.NOT_NEEDED),
+        (fill, None, Blocker.TARGET_UNFIT),
+        (take_name, None, Blocker.TARGET_UNFIT),
+        (None, lambda cluster: cluster.down("b"), Blocker.TARGET_UNFIT),
+        (None, lambda cluster: cluster.down("a", NodeStatus.SUSPECT), Blocker.NODE_UP),
+        (None, lambda cluster: cluster.remove_node("a"), Blocker.NODE_REMOVED),
+        (None, lambda cluster: start(cluster, "restore", "a", "c"), Blocker.REFUSED),
+        (None, lambda cluster: start(cluster, "failover", "a", "b"), Blocker.IN_PROGRESS),
+    ],
+)
+def test_outlook_names_what_prevents_an_automatic_failover(
+    before: Event | None, after: Event | None, blocker: Blocker | None
+) -> None:
+    cluster = StandbyCluster()
+    for event in filter(None, (before, lambda cluster: cluster.down("a"), after)):
+        event(cluster)
+    assert outlook(cluster).blocker is blocker
+
+
+def test_task_from_before_max_loss_was_set_prevents_an_automatic_failover() -> None:
+    cluster = StandbyCluster(database(options=MANUAL))
+    cluster.down("a")
+    cluster.submit(database())
+    assert outlook(cluster) == Outlook(Blocker.NO_LEASE, "db.g.0")
+
+
+def test_second_automatic_failover_waits_for_the_first_to_be_acknowledged() -> None:
+    cluster = StandbyCluster()
+    cluster.down("a")
+    cluster.fail_over()
+    cluster.settle()
+    cluster.assign_standby("c", home="b")
+    cluster.round()
+    cluster.down("b")
+    assert outlook(cluster, "b") == Outlook(Blocker.UNACKNOWLEDGED, "first1")
+    cluster.do(AcknowledgeFailover("first1"))
+    assert outlook(cluster, "b") == Outlook(at_ms=cluster.now_ms + 55_000)
+
+
+@pytest.mark.parametrize(("after_ms", "due_ms"), [(60_000, 60_000), (10_000, LEASE_MS)])
+def test_leader_waits_for_both_failover_after_and_the_lease(after_ms: int, due_ms: int) -> None:
+    options = msgspec.structs.replace(AUTOMATIC, failover_after_ms=after_ms)
+    cluster = StandbyCluster(database(options=options))
+    cluster.down("a")
+    wait(cluster, 3_600_000)  # only the monotonic silence counts
+    assert step(cluster, due_ms - 1) is None
+    assert isinstance(step(cluster, due_ms), StartVolumeOperation)
+
+
+def test_manual_failover_is_fenced_as_soon_as_the_lease_has_ended() -> None:
+    cluster = StandbyCluster()
+    cluster.down("a")
+    start(cluster, "failover", "a", "b")
+    assert step(cluster, LEASE_MS - 1) is None
+    expected = FenceFailover(term=cluster.term, id="first1", silent_ms=LEASE_MS)
+    assert step(cluster, LEASE_MS) == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "expected_s"),
+    [(FailureCode.IMAGE, [60, 65, 75, 95, 135]), (FailureCode.CANCELLED, [60])],
+)
+def test_failed_automatic_failover_is_retried_a_few_times(
+    code: FailureCode, expected_s: list[int]
+) -> None:
+    cluster = StandbyCluster()
+    cluster.down("a")
+    started_s = []
+    for second in range(1, 600):
+        wait(cluster, 1_000)
+        if request := step(cluster, second * 1_000):
+            started_s.append(second)
+            cluster.do(request)
+            cluster.do(
+                AdvanceVolumeOperation(request.id, OperationStep.FAILED, VolumeFailure(code))
+            )
+    assert (started_s, outlook(cluster).blocker) == (expected_s, Blocker.GAVE_UP)
+    cluster.down("a", NodeStatus.READY)
+    cluster.round()
+    assert outlook(cluster).blocker is Blocker.NODE_UP
+
+
+def test_new_leader_does_not_start_the_new_task_before_it_has_waited_for_the_lease() -> None:
+    cluster = StandbyCluster()
+    cluster.down("a")
+    start(cluster, "failover", "a", "b")
+    cluster.fence()
+    advance(cluster, "done")
+    for silent_ms, where in ((LEASE_MS - 1, {}), (LEASE_MS, {0: "b"})):
+        cluster.change_leader()
+        cluster.silent_ms = {cluster.node("a"): silent_ms}
+        cluster.settle()
+        assert cluster.where("db") == where

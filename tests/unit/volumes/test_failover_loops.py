@@ -1,0 +1,164 @@
+"""Virtual-time tests for the loops that assign standbys, fail over, and delete discarded copies."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import cast
+
+import msgspec
+import pytest
+
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.ids import JobId, NodeId
+from cube.model.lifecycle import GossipStatus
+from cube.model.security.apps import App
+from cube.model.storage.operations import FailureCode, OperationKind, OperationStep
+from cube.model.storage.standbys import AssignStandby, RecordStandbyRound, StandbyCopy
+from cube.model.task import Task
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.core.owners import access_failure
+from cube.volumes.failovers import FailoverRunner
+from cube.volumes.node_loops import VolumeLoops
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.log_node import Leader
+from tests.support.builders import facts
+from tests.support.failovers import StandbyCluster, database
+from tests.support.virtual_time import VirtualClock
+from tests.support.volume_operations import start
+from tests.support.waiting import until
+from tests.unit.manager.test_leader_loop import run_with_leader
+from tests.unit.volumes.test_move_loops import virtual
+
+GOOD, SPARE = "data.cube-standbyb-a", "data.cube-standbyb-b"
+A_WHILE_S = 30.0
+
+
+class Agent:
+    """The volume loops of one node. It also acts as the node's disk and pulls its images."""
+
+    def __init__(self, cluster: StandbyCluster, name: str = "b") -> None:
+        self.volumes = {GOOD, SPARE}
+        self.pulled: list[str] = []
+        self.has_registry = True
+        self.busy_removals = 0
+        caught_up, disk = asyncio.Event(), cast("VolumeDisk", self)
+        caught_up.set()
+        loops = VolumeLoops(
+            node_id=cluster.node(name),
+            states=cluster,
+            caught_up=caught_up,
+            clock=VirtualClock(),
+            propose=FakeCluster(cluster, name).propose,
+            new_seed=lambda: str(cluster.state.index),
+            disk=lambda: disk,
+            runners={
+                OperationKind.FAILOVER: FailoverRunner(disk=lambda: disk, pull_image=self.pull)
+            },
+            is_serving=lambda _: False,
+        )
+        self._tasks = [asyncio.create_task(run()) for run in loops.by_name().values()]
+
+    async def pull(self, state: ClusterState, task: Task) -> None:
+        if not self.has_registry:
+            raise DriverFailed("image_pull", "no route")
+        self.pulled.append(task.name)
+
+    async def names(self) -> list[str]:
+        return sorted(self.volumes)
+
+    async def remove(self, name: str) -> None:
+        self.busy_removals -= 1
+        if self.busy_removals >= 0:
+            raise VolumeFailed(FailureCode.ENGINE, "in use")
+        self.volumes.discard(name)
+
+
+def failing_over() -> StandbyCluster:
+    cluster = StandbyCluster()
+    cluster.down("a")
+    start(cluster, "failover", "a", "b")
+    return cluster
+
+
+@virtual
+async def test_home_assigns_a_standby_without_any_further_change_of_the_state() -> None:
+    cluster = StandbyCluster(target="")
+    Agent(cluster, "a")
+    await asyncio.sleep(A_WHILE_S)
+    assert [one.target for one in cluster.state.storage.standbys] == [cluster.node("b")]
+
+
+@virtual
+async def test_restarted_target_continues_the_failover_and_deletes_only_the_spare() -> None:
+    cluster = failing_over()
+    agent = Agent(cluster)
+    agent.busy_removals = 2
+    await asyncio.sleep(A_WHILE_S)
+    assert (cluster.result, agent.pulled) == ("copying", ["db.g.0"])
+    cluster.fence()
+    await asyncio.sleep(120)
+    assert (cluster.result, agent.volumes, cluster.discarded()) == ("done", {GOOD}, set())
+
+
+@pytest.mark.parametrize(
+    ("fault", "code"), [("missing", "no_data"), ("deleted later", "no_data"), ("image", "image")]
+)
+@virtual
+async def test_target_gives_up_no_writes_unless_the_tasks_can_start(fault: str, code: str) -> None:
+    cluster = failing_over()
+    agent = Agent(cluster)
+    agent.has_registry = fault != "image"
+    if fault == "missing":
+        agent.volumes.remove(GOOD)
+    await asyncio.sleep(A_WHILE_S)
+    if fault == "deleted later":
+        agent.volumes.remove(GOOD)
+    cluster.fence()
+    await asyncio.sleep(A_WHILE_S)
+    assert (cluster.result, cluster.state.storage.failovers) == (code, ())
+
+
+@pytest.mark.parametrize(("label", "code"), [("shop", None), ("blog", FailureCode.NOT_ASSIGNED)])
+def test_standby_copy_must_belong_to_the_volumes_application(
+    label: str, code: FailureCode | None
+) -> None:
+    shop = App(("job=db", "volume=data"), claimed=("volume=data",))
+    state = msgspec.structs.replace(StandbyCluster().state, apps={"shop": shop})
+    failure = access_failure(
+        state,
+        NodeId("id-b"),
+        SPARE,
+        cluster_label=state.cluster_id,
+        app_label=label,
+        allows_foreign=False,
+    )
+    assert (failure and failure.code) == code
+
+
+def test_leader_fences_a_failover_when_the_home_has_been_silent_for_failover_after() -> None:
+    async def test(leader: Leader) -> None:
+        home, feed = NodeId("id-home"), leader.feed
+        await leader.do(c.InitCluster(feed.state.cluster_id, "test", level=facts("n1").level))
+        await leader.do(c.RegisterNode(facts("home")))
+        await leader.do(c.RegisterNode(facts("n1")))
+        await leader.do(c.SetEligibility(leader.id, False))
+        leader.gossip[home] = GossipStatus.ALIVE
+        leader.loop.heartbeat(home)
+        await leader.do(c.SubmitJob(database(), JobId("j")))
+        await until(lambda: bool(feed.state.tasks))
+        await leader.do(c.SetEligibility(leader.id, True))
+        await leader.do(AssignStandby(id="standby", source=home, target=leader.id, names=("data",)))
+        copy = StandbyCopy(node_id=leader.id, copy_id="standby-a", at_ms=feed.state.now_ms)
+        await leader.do(RecordStandbyRound(id="standby", round=1, copy=copy))
+        del leader.gossip[home]
+        await asyncio.sleep(20)
+        assert await leader.loop.lease(home) is not None  # a node that is down can still get one
+        await asyncio.sleep(59)
+        assert not feed.state.storage.operations
+        await asyncio.sleep(2)
+        (operation,) = feed.state.storage.operations
+        assert (operation.request.is_automatic, operation.step) == (True, OperationStep.HOLDING)
+
+    run_with_leader(test)
