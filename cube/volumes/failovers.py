@@ -1,4 +1,4 @@
-"""Run a failover on its target node, which has the standby's copy. See DESIGN.md."""
+"""Run a failover on the node that has the standby's copy. See docs/failover-design.md."""
 
 from __future__ import annotations
 

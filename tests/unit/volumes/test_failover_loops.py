@@ -62,7 +62,7 @@ class Agent:
 
     async def pull(self, state: ClusterState, task: Task) -> None:
         if not self.has_registry:
-            raise DriverFailed("image_pull", "no route")
+            raise DriverFailed("image_pull", "no route", transient=True)
         self.pulled.append(task.name)
 
     async def names(self) -> list[str]:
