@@ -39,7 +39,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron volumes external"),
     s.VolumeOptions: (
         "",
-        "backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move",
+        """backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move
+        standby_ms max_loss_ms failover_after_ms""",
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
