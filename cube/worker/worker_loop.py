@@ -122,7 +122,6 @@ class WorkerLoop:
         self._worker = worker
         self._node_id = node_id
         self._drivers = drivers
-        self._enforcers = {n: one for n, one in drivers.items() if isinstance(one, LeaseEnforcer)}
         self._prober = prober
         self._clock = clock
         self._states = states
@@ -271,6 +270,10 @@ class WorkerLoop:
         """
         self._lease = (sent_ms, index)
         self._queue_assignments(self._states.state)
+
+    @functools.cached_property
+    def _enforcers(self) -> dict[str, LeaseEnforcer]:
+        return {name: one for name, one in self._drivers.items() if isinstance(one, LeaseEnforcer)}
 
     def _update_lease_demand(self) -> None:
         wanted, self.wants_lease = self.wants_lease, self._worker.wants_lease

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+from collections.abc import Callable
 
 from cube.drivers.process.host import is_dead, read_text, stat_of
 from cube.drivers.process.wire import READ_BYTES, Order, first, ignoring
@@ -59,25 +60,27 @@ def _value_of(key: str, json: bytes) -> str:
     return json.partition(f'"{key}":"'.encode())[2].partition(b'"')[0].decode(errors="replace")
 
 
+def _tls_wrapper(order: Order) -> Callable[[socket.socket], socket.socket]:
+    from cube import tls  # imported lazily, because few engines need it
+
+    if first(order, "tls_verify"):
+        context = tls.client_context(first(order, "tls_ca") or None)
+    else:
+        context = tls.unauthenticated_context()
+    if "tls_cert" in order:
+        context.load_cert_chain(first(order, "tls_cert"), first(order, "tls_key"))
+    return lambda connection: tls.tls_handshake(context, connection, first(order, "engine_host"))
+
+
 class EngineClient:
-    """A minimal, blocking client for one container. The Docker SDK would triple a guard's memory."""
+    """A minimal, blocking client for one container. The Docker SDK needs too much memory."""
 
     def __init__(self, order: Order) -> None:
         self._host, self._port = first(order, "engine_host"), first(order, "engine_port")
         self._socket = first(order, "engine_path")  # for a remote engine, the prefix of its URLs
         self._path = f"{self._socket if self._port else ''}/containers/{first(order, 'container')}"
         self.stop_signal = "SIGTERM"  # the container's own, once status() has succeeded
-        self._tls = None
-        if "tls_verify" in order:
-            import ssl  # imported lazily, because few engines need it
-
-            from cube.tls import client_context
-
-            self._tls = client_context(first(order, "tls_ca") or None)
-            if not first(order, "tls_verify"):
-                self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
-            if "tls_cert" in order:
-                self._tls.load_cert_chain(first(order, "tls_cert"), first(order, "tls_key"))
+        self._secure = _tls_wrapper(order) if "tls_verify" in order else None
 
     def status(self) -> str:
         """Return the container's status, GONE, NO_ENGINE, or "" if the engine does not tell."""
@@ -111,14 +114,11 @@ class EngineClient:
     def _connect(self) -> socket.socket:
         if self._port:
             connection = socket.create_connection((self._host, int(self._port)), REQUEST_TIMEOUT_S)
-        else:
-            connection = socket.socket(socket.AF_UNIX)
+            return connection if self._secure is None else self._secure(connection)
+        connection = socket.socket(socket.AF_UNIX)
         try:
-            if not self._port:
-                connection.settimeout(REQUEST_TIMEOUT_S)
-                connection.connect(self._socket)
-            if self._tls is not None:
-                return self._tls.wrap_socket(connection, server_hostname=self._host)
+            connection.settimeout(REQUEST_TIMEOUT_S)
+            connection.connect(self._socket)
         except OSError:
             connection.close()
             raise
