@@ -44,6 +44,7 @@ from cube.ports.node_gc import NodeGc
 from cube.scheduler.liveness import brake_warning
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.nodes import explain_silent, restarts, silent_drivers
+from cube.scheduler.why.standbys import standby_warnings
 from cube.sites.core.certificate_status import explain_certificates
 from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
@@ -269,6 +270,7 @@ class ClusterView:
             Topic.RESTARTS: restarts(state, now_ms),
             Topic.STATE_COPIES: self._replicas.of(state.nodes),
             Topic.LOST_VOLUMES: self._lost_volumes.of(state.volumes),
+            Topic.STANDBYS: standby_warnings(state, now_ms),
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.DRIVERS: silent_drivers(state),
             Topic.NETWORK: without_egress(state) or path_warnings(state),

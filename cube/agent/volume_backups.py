@@ -110,12 +110,13 @@ class NodeBackups:
                 operation, repository, staging, self.standbys
             )
 
-        return {
-            OperationKind.BACKUP: back_up,
-            OperationKind.RESTORE: lambda operation: backup_runners.restore(
-                operation, self.repository(), self._disk()
-            ),
-        }
+        async def restore(operation: RunningOperation) -> BackupRecord | None:
+            if not operation.request.set_aside:
+                return await backup_runners.restore(operation, self.repository(), self._disk())
+            await backup_runners.open_set_aside(operation, self._disk())
+            return None
+
+        return {OperationKind.BACKUP: back_up, OperationKind.RESTORE: restore}
 
     def loops(
         self, node: Node, outside: Outside

@@ -20,6 +20,7 @@ from cube.model.diagnostics.volume_backups import (
     watched_volumes,
 )
 from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_standbys import describe_loss, describe_problem, watched_sets
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, Topic
 from cube.model.ids import JobId, NodeId
@@ -38,12 +39,14 @@ from cube.scheduler.failures import (
     failures_of,
     is_failure,
 )
+from cube.scheduler.why.standbys import describe_outlook
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of
 
 # jobs whose empty slots are explained; each explanation examines every node
 EXPLAINED_JOBS_MAX = 10
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
+ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for its message
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
@@ -64,9 +67,11 @@ def findings(
         *_of_nodes(state),
         *_of_jobs(state, now_ms, slots, explain),
         *_of_certificates(state, now_ms),
+        *_of_standbys(state, now_ms),
+        *_of_failovers(state, now_ms),
     ]
     # These topics have more precise findings of their own.
-    others = {**warnings, Topic.IMAGE_SPACE: ()}
+    others = {**warnings, Topic.IMAGE_SPACE: (), Topic.STANDBYS: ()}
     if state.settings.volumes.repository and Topic.VOLUME_BACKUPS in warnings:
         found += _of_backups(state, now_ms)
         others[Topic.VOLUME_BACKUPS] = repository_warnings(state)
@@ -297,6 +302,30 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             )
             code, why = FindingCode.BACKUP_FAILED, f"{cause.why}; {why}"
         yield Finding(code, data.name, detail=why, is_implied=_is_absent(state, data.node_id))
+
+
+def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
+    for one in watched_sets(state, now_ms):
+        if outlook := describe_outlook(state, one, now_ms):
+            yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), detail=outlook)
+        elif why := describe_problem(state, one, now_ms):
+            code, is_implied = FindingCode.STANDBY_BEHIND, _is_absent(state, one.volume_set.node_id)
+            yield Finding(code, one.reference(state), detail=why, is_implied=is_implied)
+
+
+def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
+    """Yield the failovers that are not acknowledged, or were acknowledged before their message."""
+    known = state.notifications
+    for one in state.storage.failovers:
+        why = f"it moved from {one.source_name} to {one.target_name}; {describe_loss(one)}"
+        finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, detail=why)
+        is_due = (
+            any(not target.is_heartbeat for target in known.targets.values())
+            and now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
+            and all(sent.key != finding.key for notice in known.notices for sent in notice.opened)
+        )
+        if is_due or not one.is_acknowledged:
+            yield finding
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

@@ -1,20 +1,31 @@
-"""Convert the records of moves, backups and restores into API views."""
+"""Convert the records of volume operations and standbys into API views."""
 
 from __future__ import annotations
 
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_standbys import WatchedSet, describe_failover, describe_problem
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
+    ORIGINAL_SUFFIX,
     OperationKind,
     SetAsideCopy,
     VolumeData,
     VolumeOperation,
 )
-from cube.model.views.volumes import BackupView, FailureView, OperationView, SetAsideView
+from cube.model.storage.standbys import Failover
+from cube.model.views.volumes import (
+    BackupView,
+    FailoverView,
+    FailureView,
+    OperationView,
+    SetAsideView,
+    StandbyView,
+)
 from cube.ports.volumes import VolumeSnapshot
+from cube.scheduler.why.standbys import describe_outlook, is_automatic
 from cube.volumes.core.owners import changed_owners
 
 
@@ -28,6 +39,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     target = _name_of(state, request.target, operation.target_name)
     options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
     options += request.as_name and f" --as {request.as_name}"
+    if request.set_aside:  # the retry command names the old data, not the volume
+        name = request.set_aside + ORIGINAL_SUFFIX * (request.set_aside == name)
     kind = request.kind
     why = None if failure is None else describe_failure(failure, kind, name, target, options)
     return OperationView(
@@ -81,4 +94,48 @@ def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
         replaced_by=copy.replaced_by.value,
         at=rfc3339(copy.at_ms),
         expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
+    )
+
+
+def whole_second(at_ms: int) -> str | None:
+    """Format a time as RFC 3339, rounded down to the second that the texts show."""
+    return rfc3339(at_ms - at_ms % 1000)
+
+
+def standby_view(
+    state: ClusterState, watched: WatchedSet | None, now_ms: int
+) -> StandbyView | None:
+    if watched is None:
+        return None
+    standby, copy, options = watched.standby, watched.copy, watched.options
+    return StandbyView(
+        status=watched.status.value,
+        node="" if standby is None else state.name_of_node(standby.target),
+        interval=(options.standby_ms or 0) / 1000,
+        copy_node="" if copy is None else state.name_of_node(copy.node_id),
+        good_until=None if copy is None else whole_second(copy.at_ms),
+        size_bytes=0 if copy is None else copy.size_bytes,
+        sent_bytes=0 if copy is None else copy.sent_bytes,
+        pause=0.0 if copy is None else copy.freeze_ms / 1000,
+        automatic=is_automatic(state, watched, now_ms),
+        max_loss=options.max_loss_ms / 1000,
+        failover_after=options.failover_after_ms / 1000,
+        problem=describe_problem(state, watched, now_ms),
+        outlook=describe_outlook(state, watched, now_ms),
+    )
+
+
+def failover_view(failover: Failover) -> FailoverView:
+    return FailoverView(
+        id=failover.id,
+        volumes=failover.names,
+        source=failover.source_name,
+        target=failover.target_name,
+        at=rfc3339(failover.at_ms),
+        good_until=whole_second(failover.good_until_ms),
+        last_seen=rfc3339(failover.last_seen_ms),
+        stopped_by=rfc3339(failover.stopped_by_ms),
+        automatic=failover.is_automatic,
+        acknowledged=failover.is_acknowledged,
+        summary=describe_failover(failover),
     )

@@ -31,7 +31,7 @@ from cube.api.handlers import (
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, failures, jobs, plans, purge, rebalance, runs, tags
-from cube.api.handlers.storage import operations, snapshots, space
+from cube.api.handlers.storage import failovers, operations, snapshots, space
 from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks, tunnels
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
@@ -237,6 +237,12 @@ _VOLUME_DATA = (
         "POST", "/v1/volumes/{volume}/restore", _OPERATOR, _WRITE, operations.restore_volume,
         body=operations.RestoreBody, statuses=(202,),
     ),
+    _route("GET", "/v1/volumes/{volume}/failover", _VIEWER, _READ, failovers.plan_failover),
+    _route(
+        "POST", "/v1/volumes/{volume}/failover", _OPERATOR, _WRITE, failovers.fail_over_volume,
+        statuses=(202,),
+    ),
+    _route("POST", "/v1/volumes/{volume}/ack", _OPERATOR, _WRITE, failovers.acknowledge_failovers),
     _route("GET", "/v1/volume-operations", _VIEWER, _PAGE, operations.list_operations),
     _route("GET", "/v1/volume-operations/{operation}", _VIEWER, _READ, operations.show_operation),
     _route(

@@ -19,6 +19,7 @@ import msgspec
 from cube.api.slots import JobStatus, JobSummary
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.volume_backups import BackupStatus, WatchedVolume, watched_volumes
+from cube.model.diagnostics.volume_standbys import StandbyStatus, WatchedSet, watched_sets
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.launch import TaskStats
@@ -163,7 +164,44 @@ METRICS = (
         "cube_volume_repository_check_failed",
         "1 if the latest weekly check of the repository, with its trial restore, failed.",
     ),
-    _cluster("cube_volume_operations", "Moves, backups and restores in progress.", "kind"),
+    _cluster(
+        "cube_volume_operations", "Moves, backups, restores and failovers in progress.", "kind"
+    ),
+    _cluster(
+        "cube_volume_standby_status",
+        "1 for the status of a volume's standby: ok, starting, no_node, no_copy, failing or late.",
+        "volume",
+        "node",
+        "status",
+    ),
+    _cluster(
+        "cube_volume_standby_age_seconds",
+        "The age of the standby's last good copy.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_standby_freeze_seconds",
+        "How long the standby's last good round froze the volume's tasks.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_standby_sent_bytes",
+        "The bytes that the standby's last good round sent, for all volumes that are copied together.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_standby_failed_rounds",
+        "The rounds that have failed since the standby's last good one.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_failovers_unacknowledged",
+        "Failovers whose loss nobody has acknowledged with cube volume ack.",
+    ),
 )
 
 
@@ -195,7 +233,8 @@ def samples_of(inputs: MetricInputs) -> Samples:
     found = _node_samples(inputs) | _host_samples(inputs) | _task_samples(inputs.use)
     if inputs.log.role is not RaftRole.LEADER:
         return found
-    return found | _cluster_samples(inputs) | _volume_samples(inputs.state, inputs.now_ms)
+    found |= _cluster_samples(inputs) | _volume_samples(inputs.state, inputs.now_ms)
+    return found | _standby_samples(inputs.state, inputs.now_ms)
 
 
 def _unlabelled(value: float) -> Mapping[tuple[str, ...], float]:
@@ -337,6 +376,37 @@ def _volume_samples(state: ClusterState, now_ms: int) -> dict[str, Mapping[tuple
         },
         "cube_volume_repository_check_failed": _unlabelled(bool(check and check.failure)),
         "cube_volume_operations": _count(kinds, OperationKind),
+    }
+
+
+def _standby_samples(
+    state: ClusterState, now_ms: int
+) -> dict[str, Mapping[tuple[str, ...], float]]:
+    sets: dict[tuple[str, ...], WatchedSet] = {
+        (name, one.home): one
+        for one in watched_sets(state, now_ms)
+        for name in one.volume_set.named_volumes
+    }
+    copies = {key: one.copy for key, one in sets.items() if one.copy}
+    return {
+        "cube_volume_standby_status": {
+            (*key, status.value): one.status is status
+            for key, one in sets.items()
+            for status in StandbyStatus
+        },
+        "cube_volume_standby_age_seconds": {
+            key: max(0, now_ms - copy.at_ms) / 1000 for key, copy in copies.items()
+        },
+        "cube_volume_standby_freeze_seconds": {
+            key: copy.freeze_ms / 1000 for key, copy in copies.items()
+        },
+        "cube_volume_standby_sent_bytes": {key: copy.sent_bytes for key, copy in copies.items()},
+        "cube_volume_standby_failed_rounds": {
+            key: one.standby.failures for key, one in sets.items() if one.standby
+        },
+        "cube_volume_failovers_unacknowledged": _unlabelled(
+            sum(not one.is_acknowledged for one in state.storage.failovers)
+        ),
     }
 
 

@@ -1,4 +1,4 @@
-"""Parse the --at option of `cube volume restore`, and describe the times of backups."""
+"""Parse the --at option of `cube volume restore`, and describe backups and other copies."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.output import age
-from cube.model.units import parse_duration_ms
-from cube.model.views.volumes import VolumeView
+from cube.model.units import format_time, parse_duration_ms
+from cube.model.views.volumes import SetAsideView, VolumeView
 
 HINTS_MAX = 5
 SNAPSHOT_CHARS = 8  # the length of the short ids that restic shows
@@ -62,9 +62,33 @@ def local_time(at: str | None) -> str:
     return datetime.datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
+def utc_time(at: str | None) -> str:
+    """Format an RFC 3339 time as the cluster does in its texts about standbys and failovers."""
+    if at is None:
+        return "–"
+    return format_time(int(datetime.datetime.fromisoformat(at).timestamp()) * 1000)
+
+
+def diverged_warnings(copies: Sequence[SetAsideView]) -> list[str]:
+    """Return a warning for each of the first few copies that a failover set aside."""
+    return [
+        f"{copy.reference} on {copy.node_name} is the only copy of the writes that the failover of "
+        f"{utc_time(copy.at)} gave up; to read them while {copy.node_name} is up: {copy.open_command}"
+        for copy in copies
+        if copy.replaced_by == "failover"
+    ][:HINTS_MAX]
+
+
 def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
-    """Return hints that suggest `cube volume restore` for the first few volumes with backups."""
+    """Return hints that suggest a failover or a restore for the first few volumes with copies."""
     hints = [
+        f"{volume.name} has a copy on {volume.standby.copy_node} that is good until "
+        f"{utc_time(volume.standby.good_until)}; "
+        f"to use it: cube volume failover {volume.name}@{volume.node_name}"
+        for volume in volumes
+        if volume.standby is not None and volume.is_standby_newest
+    ]
+    hints += [
         f"{volume.name} has a backup from at most {age(volume.backup.at)} ago; "
         f"to use it: cube volume restore {volume.name}@{volume.node_name}"
         for volume in volumes

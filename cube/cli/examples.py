@@ -328,7 +328,13 @@ EXAMPLES: dict[str, str] = {
         cube volume restore shop_db  # from the newest backup
         cube volume restore shop_db --at 2h  # as it was two hours ago
         cube volume restore shop_db --at 02:00 --as check  # into a new volume
+        cube volume restore shop_db.cube-original --as old  # set-aside data
     """,
+    "volume failover": """
+        cube volume failover shop_db --dry-run  # what would be lost
+        cube volume failover shop_db
+    """,
+    "volume ack": "cube volume ack shop_db",
     "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",
     "volume recover": """

@@ -10,6 +10,8 @@ from urllib.parse import quote
 from cube.client.base import BaseClient, given
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
+    Acknowledged,
+    FailoverPlan,
     MovePlan,
     OperationView,
     RestorePlan,
@@ -61,6 +63,17 @@ class VolumeClient(BaseClient):
         body = {"snapshot": plan.backup.snapshot, "node": plan.target, "as_name": plan.as_name}
         path = _volume(f"{volume.partition('@')[0]}@{plan.source_id}", "restore")
         return self._write_json("POST", path, OperationView, body)
+
+    def plan_failover(self, volume: str) -> FailoverPlan:
+        return self._get(_volume(volume, "failover"), FailoverPlan)
+
+    def fail_over_volume(self, plan: FailoverPlan) -> OperationView:
+        """Start the failover described by `plan`. It is rejected if the volume has since moved."""
+        path = _volume(f"{plan.volumes[0]}@{plan.source_id}", "failover")
+        return self._write("POST", path, OperationView)
+
+    def acknowledge_failovers(self, volume: str) -> Acknowledged:
+        return self._write("POST", _volume(volume, "ack"), Acknowledged)
 
     def volume_operations(self) -> list[OperationView]:
         return self._all("/v1/volume-operations", Page[OperationView])

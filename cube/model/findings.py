@@ -19,6 +19,8 @@ class FindingCode(enum.StrEnum):
     NO_QUORUM = "no_quorum"  # the node that has no contact with a leader
     NODE_DOWN = "node_down"  # the node
     NODE_SILENT = "node_silent"  # the node
+    FAILOVER_POSSIBLE = "failover_possible"  # the volume, whose node is gone
+    FAILED_OVER = "failed_over"  # the volume; `name` is the failover's id
     DISK_FULL = "disk_full"  # the node
     TASKS_FAILING = "tasks_failing"  # the job
     JOB_FAILED = "job_failed"  # the job
@@ -27,6 +29,7 @@ class FindingCode(enum.StrEnum):
     TASKS_UNPLACED = "tasks_unplaced"  # the job
     TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
     TASKS_WAITING = "tasks_waiting"  # the job
+    STANDBY_BEHIND = "standby_behind"  # the volume
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     CERTIFICATE = "certificate"  # the host name
@@ -44,6 +47,7 @@ class Topic(enum.StrEnum):
     RESTARTS = "restarts"
     STATE_COPIES = "state_copies"
     LOST_VOLUMES = "lost_volumes"
+    STANDBYS = "standbys"
     VOLUME_BACKUPS = "volume_backups"
     DRIVERS = "drivers"
     NETWORK = "network"
@@ -76,6 +80,8 @@ class Finding(msgspec.Struct, frozen=True):
     def key(self) -> str:
         """Return an id that stays the same while the problem lasts, even if it gets worse."""
         version = f".v{self.number}" if self.code is FindingCode.ROLLOUT_FAILED else ""
+        if self.code is FindingCode.FAILED_OVER:
+            version = f".{self.name}"
         return f"{_FAMILIES.get(self.code, self.code.value)}/{self.subject}{version}"
 
 
@@ -94,6 +100,11 @@ _TASK_VERBS = {
     FindingCode.TASKS_UNPLACED: ("cannot be placed", "cannot be placed"),
     FindingCode.TASKS_UNHEALTHY: ("is unhealthy", "are unhealthy"),
     FindingCode.TASKS_WAITING: ("is waiting to start", "are waiting to start"),
+}
+_STANDBY_TEXTS = {
+    FindingCode.FAILOVER_POSSIBLE: ("the node of volume {} is gone", "cube volume failover {}"),
+    FindingCode.FAILED_OVER: ("volume {} failed over, and gave up writes", "cube volume ack {}"),
+    FindingCode.STANDBY_BEHIND: ("the standby of volume {} is not up to date", "cube volume ls"),
 }
 
 
@@ -148,6 +159,9 @@ def describe(finding: Finding) -> Description:
             state = "is late" if finding.code is FindingCode.BACKUP_LATE else "failed"
             summary = f"the backup of volume {subject} {state}"
             return Description(summary, detail, f"cube volume backup {subject}", "volumes")
+        case FindingCode.FAILOVER_POSSIBLE | FindingCode.FAILED_OVER | FindingCode.STANDBY_BEHIND:
+            summary, command = (text.format(subject) for text in _STANDBY_TEXTS[finding.code])
+            return Description(summary, detail, command, "volumes")
         case FindingCode.CERTIFICATE:
             summary = f"no new certificate for {subject}"
             return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")

@@ -7,6 +7,7 @@ Kubernetes (`512Mi`). Plain numbers mean seconds, bytes or cores.
 
 from __future__ import annotations
 
+import datetime
 import math
 import re
 from collections.abc import Sequence
@@ -125,6 +126,11 @@ def format_duration(ms: int) -> str:
             rest = seconds % size // small_size
             return f"{seconds // size}{unit}{rest}{small}" if rest else f"{seconds // size}{unit}"
     return f"{seconds}s"
+
+
+def format_time(at_ms: int) -> str:
+    """Format a time for display, rounded down to the second, as in `2026-01-31 14:02:17 UTC`."""
+    return f"{datetime.datetime.fromtimestamp(at_ms // 1000, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def format_size(size_bytes: int) -> str:

@@ -16,6 +16,7 @@ from cube.model.storage.operations import (
     is_operation_claim,
     written_names,
 )
+from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import Volume, retired_id, volumes_of
 from cube.model.units import listed
@@ -28,7 +29,8 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
     """Return the sorted claims on the Docker volume `name` on this node's host.
 
     Jobs claim only the Docker volume that holds a volume's current data. A move, backup or restore
-    claims the Docker volumes that it reads or fills, as `move ID`; such claims come last.
+    claims the Docker volumes that it reads or fills, as `move ID`, and a standby claims its own as
+    `standby ID`; such claims come last.
 
     A slot's claim is written `job.group.slot`. It remains even if the job is stopped or no longer
     needs the slot. The claim of a group that runs on every node is written `job.group`. Nodes on
@@ -49,7 +51,29 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
     for operation in storage.active():
         if any(_is_used_by(storage, operation.request, other, name) for other in host_nodes):
             claims.add(f"{operation.request.kind.value} {operation.id}")
+    for standby in storage.standbys:
+        if any(_is_kept_by(standby, other, name) for other in host_nodes):
+            claims.add(f"standby {standby.id}")
     return tuple(sorted(claims, key=lambda claim: (is_operation_claim(claim), claim)))
+
+
+def _is_kept_by(standby: Standby, node_id: NodeId, name: str) -> bool:
+    """Return True if the Docker volume on this node is a copy that the standby reads or fills."""
+    if node_id == standby.source:
+        return name.startswith(f"{STAGING_PREFIX}{node_id}-")
+    return node_id in (standby.target, standby.copy and standby.copy.node_id) and any(
+        (owner, engine_name(volume, copy_id)) == (node_id, name)
+        for owner, volume, copy_id in standby.docker_volumes()
+    )
+
+
+def release_hint(claim: str) -> str:
+    """Return what ends a claim, so that its volume can be removed."""
+    if claim.startswith("standby "):
+        return 'set standby = "off" for the volume, and Cube deletes its copies'
+    if is_operation_claim(claim):
+        return "wait until it has ended"
+    return f"remove the job first: cube rm {claim.partition('.')[0]} (this keeps the volume's data)"
 
 
 def _is_used_by(
@@ -57,7 +81,9 @@ def _is_used_by(
 ) -> bool:
     """Return True if the operation reads, fills or replaces the Docker volume on this node."""
     used = set()
-    if node_id == request.source:
+    if node_id == request.source and request.set_aside:
+        used.add(request.set_aside)
+    elif node_id == request.source:
         used |= {storage.data_of(node_id, one).engine_name for one in request.names}
     if node_id == request.target:
         used |= {engine_name(one, request.id) for one in written_names(request)}
@@ -144,6 +170,12 @@ def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
         return state.nodes[node_id].name
     names = (one.lost_with for one in records_named(state, volume) if one.node_id == node_id)
     return next(filter(None, names), node_id)
+
+
+def volume_reference(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Return `NAME`, or `NAME@NODE` if another node has a volume of that name too."""
+    others = (one for one in records_named(state, name) if one.node_id != node_id)
+    return f"{name}@{node_name(state, node_id, name)}" if any(others) else name
 
 
 def records_named(state: ClusterState, name: str) -> list[Volume]:

@@ -73,7 +73,7 @@ class VolumeDisk(Protocol):
     async def copy(self, source: str, target: str) -> None:
         """Copy a volume that nothing writes to into an empty one, with reflinks if possible.
 
-        The copy is not flushed to disk.
+        The copy is flushed to disk.
         """
         ...
 

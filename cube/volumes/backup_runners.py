@@ -108,10 +108,7 @@ async def restore(
     sizes = found[0].sizes if found else {}
     if missing := [name for name in request.names if name not in sizes]:
         raise VolumeFailed(FailureCode.NO_DATA, missing[0])
-    size_bytes = sum(sizes[name] for name in request.names)
-    needed_bytes, free_bytes = space_needed_bytes(size_bytes), await disk.free_bytes()
-    if needed_bytes > free_bytes:
-        raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+    await _check_space(disk, sum(sizes[name] for name in request.names))
     copies = {}
     for name, written in zip(request.names, written_names(request), strict=True):
         copies[name] = engine_name(written, request.id)
@@ -119,6 +116,27 @@ async def restore(
     snapshot = found[0].snapshot
     await repository.restore(snapshot.id, copies, operation.report)
     return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
+
+
+async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
+    """Copy data that was set aside into a new Docker volume."""
+    request = operation.request
+    # A node that has just returned may not have stopped its old tasks yet.
+    if await disk.is_in_use(request.set_aside):
+        raise VolumeFailed(FailureCode.IN_USE, request.set_aside)
+    usage = await disk.usage(request.set_aside)
+    if usage is None:
+        raise VolumeFailed(FailureCode.NO_DATA, request.set_aside)
+    await _check_space(disk, usage.size_bytes)
+    target = engine_name(request.as_name, request.id)
+    await disk.create(target, app_of_volume(operation.state, request.as_name))
+    await disk.copy(request.set_aside, target)
+
+
+async def _check_space(disk: VolumeDisk, size_bytes: int) -> None:
+    needed_bytes, free_bytes = space_needed_bytes(size_bytes), await disk.free_bytes()
+    if needed_bytes > free_bytes:
+        raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
 
 
 def _set_of(operation: RunningOperation) -> VolumeSet:

@@ -95,6 +95,21 @@ groups:
           summary: backups of volume {{ $labels.volume }} on {{ $labels.node }} are missing, late or failing
           command: cube status
 
+      - alert: CubeStandbyBehind
+        expr: max by (cluster, volume, node) (cube_volume_standby_status{status=~"ok|starting"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: the standby of volume {{ $labels.volume }} on {{ $labels.node }} is missing, late or failing
+          command: cube status
+
+      - alert: CubeVolumeFailedOver
+        expr: max by (cluster) (cube_volume_failovers_unacknowledged) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: a volume failed over to its standby, and writes were abandoned
+          command: cube status
+
       - alert: CubeRepositoryCheckFailed
         expr: max by (cluster) (cube_volume_repository_check_failed) == 1
         for: 15m

@@ -8,6 +8,7 @@ import pytest
 from playwright.async_api import expect
 
 from cube.model import commands as c
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
@@ -17,9 +18,11 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.units import format_time
 from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
 from tests.dashboard import sample
 from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
+from tests.support.volume_operations import assign_standby, finish_failover, record_round
 
 pytestmark = [pytest.mark.root]
 HOUR_MS = 3_600_000
@@ -122,3 +125,34 @@ async def test_drain_dialog_names_the_volumes_that_move_along(tmp_path: Path) ->
         await page.get_by_role("button", name="Drain…").click()
         await expect(page.locator("dialog")).to_contain_text("Volumes that move along: shop_db.")
         await expect(page.locator("dialog")).not_to_contain_text("cannot move")
+
+
+async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: Path) -> None:
+    world = sample.Sample({"office": 2})
+    world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})
+    world.assign("shop", "db", [0], "off-2")
+    world.settle(60)
+    record_round(world, assign_standby(world, "off-2", "off-1", "shop_db").id)
+    (standby,) = world.state.storage.standbys
+    assert standby.copy is not None
+    second = format_time(standby.copy.at_ms)
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        api.shared.volumes = Volumes(world)
+        page = await browser.open(f"http://{api.address}/ui/volumes")
+        volumes = page.locator("section", has=page.locator("#volumes"))
+        failovers = page.locator("section", has=page.locator("#failovers"))
+        await expect(volumes).to_contain_text("Cube asks first")
+
+        world.do(c.SetNodeStatus(world.term, standby.source, NodeStatus.DOWN))
+        await expect(failovers).to_contain_text(f"off-1 has a copy that is good until {second}")
+        await expect(volumes).to_contain_text(f"lose writes after {second}")
+        await volumes.get_by_role("button", name="Fail over…").click()
+        dialog = page.locator("dialog")
+        await expect(dialog).to_contain_text(f"all writes after {second} are abandoned")
+        await dialog.get_by_role("button", name="Fail over").click()
+        await expect(volumes).to_contain_text("in progress")
+
+        finish_failover(world)
+        await expect(failovers).to_contain_text(f"writes after {second} were abandoned")
+        await failovers.get_by_role("button", name="Acknowledge").click()
+        await expect(failovers).to_have_count(0)

@@ -35,6 +35,8 @@ NOT_RUN = {
     "cube cluster join-token rm": "needs an id",
     "cube ui": "opens a browser",
     "cube debug": "takes long, and has tests of its own",
+    "cube volume ack": "needs a failover",
+    "cube volume failover": "needs a node that is lost",
     "cube volume backup": "needs a repository",
     "cube volume cancel": "needs a running operation",
     "cube volume history": "needs a repository",

@@ -69,6 +69,7 @@ GET /v1/volumes/set-aside
 GET /v1/volumes/{volume}/history
 GET /v1/volumes/{volume}/move
 GET /v1/volumes/{volume}/restore
+GET /v1/volumes/{volume}/failover
 GET /v1/volume-operations
 GET /v1/volume-operations/{operation}
 GET /v1/images
@@ -138,6 +139,8 @@ DELETE /v1/nodes/{node}/volumes/{name}
 POST /v1/volumes/recover
 POST /v1/volumes/{volume}/move
 POST /v1/volumes/{volume}/restore
+POST /v1/volumes/{volume}/failover
+POST /v1/volumes/{volume}/ack
 POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}

@@ -11,8 +11,16 @@ from cube.model.storage.operations import (
     OperationStep,
     StartVolumeOperation,
     VolumeData,
+    VolumeFailure,
 )
-from tests.support.builders import Machine
+from cube.model.storage.standbys import (
+    AssignStandby,
+    FenceFailover,
+    RecordStandbyRound,
+    Standby,
+    StandbyCopy,
+)
+from tests.support.builders import TERM, Machine
 
 
 def volumes(*names: str, shared: bool = False) -> tuple[MountSpec, ...]:
@@ -72,3 +80,42 @@ def complete(
     operation = machine.state.storage.operation(id_)
     assert operation is not None
     assert operation.step is OperationStep.DONE, operation
+
+
+def assign_standby(machine: Machine, source: str, target: str, name: str = "data") -> Standby:
+    """Give a volume a standby that has no copy yet."""
+    source_id, id_ = node_id(machine, source), f"standby{machine.state.index}"
+    outcome = machine.do(
+        AssignStandby(id=id_, source=source_id, target=node_id(machine, target), names=(name,))
+    )
+    standby = machine.state.storage.standby(id_)
+    assert standby is not None, outcome
+    return standby
+
+
+def record_round(machine: Machine, id_: str, failure: VolumeFailure | None = None) -> None:
+    """Record a round that fails, or else copies the data as it is now."""
+    standby = machine.state.storage.standby(id_)
+    assert standby is not None
+    copy = StandbyCopy(
+        node_id=standby.target,
+        copy_id=standby.spare_id,
+        at_ms=machine.now_ms,
+        size_bytes=48 << 20,
+        sent_bytes=1 << 20,
+        freeze_ms=250,
+    )
+    outcome = machine.do(
+        RecordStandbyRound(
+            id=id_, round=standby.round + 1, copy=None if failure else copy, failure=failure
+        )
+    )
+    assert not isinstance(outcome, Rejected), outcome
+
+
+def finish_failover(machine: Machine, silent_ms: int = 60_000) -> None:
+    """Fence and finish the newest active operation, as the leader and the target would."""
+    operation = machine.state.storage.active()[-1]
+    machine.do(FenceFailover(term=TERM, id=operation.id, silent_ms=silent_ms))
+    advance(machine, "done", operation.id)
+    assert machine.state.storage.failovers[-1].id == operation.id

@@ -145,6 +145,14 @@ CASES = {
         {of_leader("cube_volume_backup_status", **DB, status="ok"): steady(0)}, "61m", PROD | DB,
         "backups of volume shop_db on n2 are missing, late or failing", "cube status",
     ),
+    "CubeStandbyBehind": Case(
+        {of_leader("cube_volume_standby_status", **DB, status="ok"): steady(0)}, "6m", PROD | DB,
+        "the standby of volume shop_db on n2 is missing, late or failing", "cube status",
+    ),
+    "CubeVolumeFailedOver": Case(
+        {of_leader("cube_volume_failovers_unacknowledged"): steady(1)}, "1m", PROD,
+        "a volume failed over to its standby, and writes were abandoned", "cube status",
+    ),
     "CubeRepositoryCheckFailed": Case(
         {of_leader("cube_volume_repository_check_failed"): steady(1)}, "16m", PROD,
         "the weekly check or trial restore of the volumes' backups failed", "cube status",

@@ -18,9 +18,15 @@ from cube.api.errors import Problem, invalid
 from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import CANDIDATES_MAX, find_node, shown
 from cube.api.render import rfc3339
-from cube.api.render_volumes import backup_failure_view, last_backup_view
+from cube.api.render_volumes import (
+    backup_failure_view,
+    failover_view,
+    last_backup_view,
+    standby_view,
+)
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.volume_standbys import failovers_of, watched_sets
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
@@ -28,13 +34,13 @@ from cube.model.storage.operations import (
     ForgetVolumeCopy,
     SetAsideCopy,
     VolumeData,
-    is_operation_claim,
 )
 from cube.model.storage.volumes import RelocateVolume, Volume, volumes_of
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     NodeVolumes,
     NodeVolumeView,
+    StandbyView,
     VolumeRecovered,
     VolumeRemoved,
     VolumeView,
@@ -45,6 +51,7 @@ from cube.model.volume_claims import (
     is_set_aside,
     records_named,
     reference_of,
+    release_hint,
     resolve_reference,
 )
 from cube.model.volume_options import options_of_set
@@ -60,7 +67,17 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
     page, following = query.sorted_page(volumes, _key, call.query)
     intervals = _backup_intervals(state, {volume.node_id for volume in page})
-    views = tuple(_view(state, one, intervals.get((one.node_id, one.name), 0.0)) for one in page)
+    now_ms = call.api.now_ms()
+    standbys = {
+        (one.volume_set.node_id, name): standby_view(state, one, now_ms)
+        for one in watched_sets(state, now_ms)
+        for name in one.volume_set.named_volumes
+    }
+    views = tuple(
+        _view(state, one, intervals.get(key, 0.0), standbys.get(key))
+        for one in page
+        for key in [(one.node_id, one.name)]
+    )
     return call.json(Page(views, following, state.index))
 
 
@@ -78,7 +95,11 @@ def _key(volume: Volume) -> str:
     return f"{volume.name}/{volume.job}/{volume.group}/{volume.slot:06d}/{volume.job_id}"
 
 
-def _view(state: ClusterState, volume: Volume, backup_interval: float) -> VolumeView:
+def _view(
+    state: ClusterState, volume: Volume, backup_interval: float, standby: StandbyView | None
+) -> VolumeView:
+    failovers = failovers_of(state, volume.node_id, volume.name)
+    unseen = [one for one in failovers if not one.is_acknowledged]
     data = state.storage.data_of(volume.node_id, volume.name)
     using = (one.id for one in state.storage.active() if one.uses(volume.node_id, volume.name))
     node = state.nodes.get(volume.node_id)
@@ -105,6 +126,8 @@ def _view(state: ClusterState, volume: Volume, backup_interval: float) -> Volume
         backup_interval=backup_interval,
         operation=next(using, None),
         engine_name=data.engine_name,
+        standby=standby,
+        failover=failover_view(unseen[-1]) if unseen else None,
     )
 
 
@@ -268,13 +291,11 @@ async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
     """Delete the Docker volume `name` on the node, unless a job or an operation claims it."""
     if claims := claims_of(call.state, node.id, name):
         name = reference_of(call.state, node.id, name)
-        owner = claims[0].partition(".")[0]
         more = f" and {len(claims) - 1} more" if len(claims) > 1 else ""
-        hint = f"remove the job first: cube rm {owner} (this keeps the volume's data)"
         raise Problem(
             "refused",
             f"volume {name} on {node.name} belongs to {claims[0]}{more}",
-            hint="wait until it has ended" if is_operation_claim(claims[0]) else hint,
+            hint=release_hint(claims[0]),
         )
     if forwarding.is_here(call, node):
         return await _remove_here(call, node, name)

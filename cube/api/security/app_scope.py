@@ -17,7 +17,7 @@ from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.operations import data_key
+from cube.model.storage.operations import OperationKind, data_key
 from cube.model.storage.state import Storage
 from cube.model.task_ids import TaskIdSet
 
@@ -119,10 +119,29 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
         ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
         volumes=volumes,
-        storage=Storage(data={key: one for key, one in state.storage.data.items() if key in keys}),
+        storage=_storage_of(state.storage, keys),
         stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
+    )
+
+
+def _storage_of(storage: Storage, keys: set[str]) -> Storage:
+    """Return the records that concern only the volumes with these data keys."""
+
+    def are_own(node_id: NodeId, names: tuple[str, ...]) -> bool:
+        return all(data_key(node_id, name) in keys for name in names)
+
+    return Storage(
+        data={key: one for key, one in storage.data.items() if key in keys},
+        standbys=tuple(one for one in storage.standbys if are_own(one.source, one.names)),
+        failovers=tuple(one for one in storage.failovers if are_own(one.target, one.names)),
+        operations=tuple(
+            one
+            for one in storage.active()
+            if one.request.kind is OperationKind.FAILOVER
+            and are_own(one.request.source, one.request.names)
+        ),
     )
 
 

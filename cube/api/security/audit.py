@@ -55,6 +55,8 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volumes/{volume}/move"): "move volume",
     ("POST", "/v1/volumes/{volume}/backup"): "back up volume",
     ("POST", "/v1/volumes/{volume}/restore"): "restore volume",
+    ("POST", "/v1/volumes/{volume}/failover"): "fail over volume",
+    ("POST", "/v1/volumes/{volume}/ack"): "acknowledge failover",
     ("POST", "/v1/volume-operations/{operation}/cancel"): "cancel volume operation",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
     ("POST", "/v1/apps/{name}"): "change application",

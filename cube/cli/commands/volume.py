@@ -9,8 +9,8 @@ import contextlib
 
 import click
 
-from cube.cli.backup_time import restore_hints
-from cube.cli.commands import volume_data
+from cube.cli.backup_time import diverged_warnings, restore_hints
+from cube.cli.commands import volume_data, volume_failover
 from cube.cli.commands.volume_list import read_disks, volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
@@ -19,9 +19,10 @@ from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.diagnostics.volume_failures import describe_set_aside
-from cube.model.storage.operations import COPY_SEPARATOR, is_operation_claim
+from cube.model.storage.operations import COPY_SEPARATOR
 from cube.model.units import plural
 from cube.model.views.volumes import NodeVolumeView, VolumeView
+from cube.model.volume_claims import release_hint
 
 
 @group("volume")
@@ -38,22 +39,28 @@ def volume() -> None:
 def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -> None:
     """Permanently delete an unused volume and its data.
 
-    The volume's name refers only to its current data. Old copies that a move or restore set aside
-    have their own names, which `cube volume ls` shows.
+    The volume's name refers only to its current data. Old copies that a move, restore or failover
+    set aside have their own names, which `cube volume ls` shows.
     """
     client = settings.client
     node_name = node_name or _node_with_volume(settings, name)
     where = f"{node_name}{settings.at_cluster}"
     if not yes and (owner := _owner(client, node_name, name)):
         what = f"volume {name} on {node_name} belongs to {owner}"
-        hint = f"remove the job first: cube rm {owner.partition('.')[0]} (this keeps the volume's data)"
-        if is_operation_claim(owner):
-            hint = "wait until it has ended"
-        raise CommandError(CONFLICT, what, hint=hint)
-    confirm(f"permanently delete volume {name} on {where} with all its contents", yes=yes)
+        raise CommandError(CONFLICT, what, hint=release_hint(owner))
+    action = f"permanently delete volume {name} on {where} with all its contents"
+    confirm(action, () if yes else _diverged_warnings(client, node_name, name), yes=yes)
     removed = client.remove_volume(node_name, name)
     print_json_result(settings, removed)
     note(f"deleted volume {name} on {node_name}. next: cube volume ls")
+
+
+def _diverged_warnings(client: Client, node: str, name: str) -> list[str]:
+    """Return warnings if the volume is data that a failover set aside."""
+    with contextlib.suppress(ApiProblem):  # older agents do not support this request
+        copies = [one for one in client.set_aside_volumes() if one.node_name == node]
+        return diverged_warnings([one for one in copies if name in (one.reference, one.name)])
+    return []
 
 
 def _owner(client: Client, node: str, name: str) -> str:
@@ -215,6 +222,8 @@ for item in (
     volume_data.volume_backup,
     volume_data.volume_history,
     volume_data.volume_restore,
+    volume_failover.volume_failover,
+    volume_failover.volume_ack,
     volume_data.volume_cancel,
     volume_rm,
     volume_recover,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import click
 
-from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at
+from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at, utc_time
 from cube.cli.commands.volume_progress import source_of, starting, wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
@@ -18,6 +18,7 @@ from cube.cli.output import age, note, out, print_json_result, table, until
 from cube.cli.waiting.progress import state_of
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
+from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.units import format_duration, format_size
 from cube.model.views.volumes import (
     MovePlan,
@@ -27,11 +28,11 @@ from cube.model.views.volumes import (
     VolumeHistory,
 )
 
-_volume_argument = click.argument("name", metavar="VOLUME")
+volume_argument = click.argument("name", metavar="VOLUME")
 
 
 @contextlib.contextmanager
-def _explaining(what: str) -> Iterator[None]:
+def explaining(what: str) -> Iterator[None]:
     """Convert a rejected or failed request to a CommandError with the message `what`."""
     try:
         yield
@@ -42,12 +43,8 @@ def _explaining(what: str) -> Iterator[None]:
         raise CommandError(error.code, what, error.what, error.hint) from None
 
 
-def _volumes(names: tuple[str, ...]) -> str:
-    return f"volume {names[0]}" if len(names) == 1 else f"volumes {', '.join(names)}"
-
-
 @command("move", waits=True)
-@_volume_argument
+@volume_argument
 @click.argument("node", metavar="[NODE]", default="", required=False)
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
 def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None:
@@ -62,7 +59,7 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None
     most suitable node.
     """
     client = settings.client
-    with _explaining(f"cannot move volume {name}{node and f' to {node}'}"):
+    with explaining(f"cannot move volume {name}{node and f' to {node}'}"):
         plan = client.plan_move(name, node)
         for warning in plan.warnings:
             note(f"warning: {warning}")
@@ -74,9 +71,9 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None
         with starting("move", name):
             operation = client.move_volume(name, node or plan.target)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
-    note(f"moving {_volumes(plan.volumes)}{size} from {plan.source} to {plan.target}")
+    note(f"moving {volumes_named(plan.volumes)}{size} from {plan.source} to {plan.target}")
     wait_for(settings, operation, plan.tasks)
-    moved = f"moved {_volumes(plan.volumes)} to {plan.target}"
+    moved = f"moved {volumes_named(plan.volumes)} to {plan.target}"
     settings.report.done(moved)
     note(f"{moved}; {plan.source} keeps the old data for a day. next: cube volume ls")
 
@@ -90,7 +87,7 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
         copying = format_duration(math.ceil(plan.interruption_max) * 1000)
         interruption += f", plus up to about {copying} of copying"
     free_text = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
-    out(f"{_volumes(plan.volumes)} would move from {plan.source} to {plan.target}")
+    out(f"{volumes_named(plan.volumes)} would move from {plan.source} to {plan.target}")
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
     out(f"  room:          {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")
@@ -98,24 +95,24 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
 
 
 @command("backup", waits=True)
-@_volume_argument
+@volume_argument
 def volume_backup(settings: Settings, name: str) -> None:
     """Back up a volume now, together with the other volumes of its tasks.
 
     The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
     has a standby, its node makes the backup.
     """
-    with _explaining(f"cannot back up volume {name}"), starting("backup", name):
+    with explaining(f"cannot back up volume {name}"), starting("backup", name):
         operation = settings.client.back_up_volume(name)
-    note(f"backing up {_volumes(operation.volumes)} on {operation.target}")
+    note(f"backing up {volumes_named(operation.volumes)} on {operation.target}")
     wait_for(settings, operation)
-    backed_up = f"backed up {_volumes(operation.volumes)}"
+    backed_up = f"backed up {volumes_named(operation.volumes)}"
     settings.report.done(backed_up)
     note(f"{backed_up}. next: cube volume history {name}")
 
 
 @command("restore", waits=True)
-@_volume_argument
+@volume_argument
 @click.option(
     "--at",
     metavar="TIME",
@@ -134,17 +131,20 @@ def volume_restore(
 
     The current data is set aside, not deleted. If the volume's node is down or removed, the volume
     and its tasks move to another node. With --as, the backup is restored to a new volume, and the
-    existing volume and its tasks are not affected.
+    existing volume and its tasks are not affected. VOLUME may then also be data that was set aside,
+    such as the old node's data after a failover.
     """
     client = settings.client
     wanted = "" if at is None else parse_at(at, now())
     snapshot, latest = (wanted, "") if isinstance(wanted, str) else ("", wanted.isoformat())
-    with _explaining(f"cannot restore volume {name}"):
+    with explaining(f"cannot restore volume {name}"):
         plan = client.plan_restore(
             name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
         )
         backup = f"the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
-        what = f"{_volumes(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
+        if plan.set_aside:
+            backup = f"the data that was set aside at {utc_time(plan.backup.at)}"
+        what = f"{volumes_named(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
         if consequences := restore_consequences(plan):
             confirm(f"restore {what}{settings.at_cluster} from {backup}", consequences, yes=yes)
             for line in consequences if yes else ():
@@ -199,9 +199,9 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
 
 
 @command("cancel")
-@_volume_argument
+@volume_argument
 def volume_cancel(settings: Settings, name: str) -> None:
-    """Cancel a volume's move, backup or restore. Its tasks keep their existing data."""
+    """Cancel a volume's move, backup, restore or failover. Its tasks keep their existing data."""
     volume, _, node = name.partition("@")
     running = [
         operation
@@ -218,14 +218,16 @@ def volume_cancel(settings: Settings, name: str) -> None:
         raise CommandError(USAGE, what, hint="\n".join(hints))
     operation = settings.client.cancel_volume_operation(running[0].id)
     print_json_result(settings, operation)
-    note(f"cancelled the {operation.kind} of {_volumes(operation.volumes)}. next: cube volume ls")
+    note(
+        f"cancelled the {operation.kind} of {volumes_named(operation.volumes)}. next: cube volume ls"
+    )
 
 
 @command("history")
-@_volume_argument
+@volume_argument
 def volume_history(settings: Settings, name: str) -> None:
-    """List a volume's backups, recent moves and restores, and old copies that were set aside."""
-    with _explaining(f"cannot show the history of volume {name}"):
+    """List a volume's backups, standby, recent operations, and old copies that were set aside."""
+    with explaining(f"cannot show the history of volume {name}"):
         history = settings.client.volume_history(name)
     print_json_result(settings, history)
     if settings.output == "name":
@@ -253,14 +255,26 @@ def _print_history(history: VolumeHistory, reference: str) -> None:
         table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
     elif history.repository_failure is None:
         out(f"volume {history.name} has no backups")
+    if (standby := history.standby) is not None and standby.good_until is not None:
+        out()
+        size = format_size(standby.size_bytes)
+        row = [standby.copy_node, utc_time(standby.good_until), age(standby.good_until), size]
+        table(["STANDBY", "GOOD UNTIL", "AGE", "SIZE"], [row])
     if history.operations:
         out()
         rows = [_operation_row(operation) for operation in history.operations]
         table(["OPERATION", "STARTED", "NODE", "STATE", "DETAIL"], rows, below="DETAIL")
+    for failover in history.failovers:
+        out()
+        seen = "acknowledged" if failover.acknowledged else "not acknowledged"
+        out(f"{utc_time(failover.at)} ({seen}): {failover.summary}")
     if history.set_aside:
         out()
         rows = [_set_aside_row(copy) for copy in history.set_aside]
         table(["SET ASIDE", "NODE", "BY", "TIME", "KEPT"], rows)
+    for copy in history.set_aside:
+        if copy.replaced_by == "failover":
+            note(f"to open the writes that were abandoned: {copy.open_command}")
     if history.backups:
         note(f"next: cube volume restore {reference} --at BACKUP")
     elif history.repository_failure is None:

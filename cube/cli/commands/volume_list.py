@@ -1,4 +1,4 @@
-"""The `cube volume ls` command, which shows each volume's node, size and last backup."""
+"""The `cube volume ls` command, which shows each volume's node, size, standby and last backup."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ import collections
 import contextlib
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from cube.cli.backup_time import utc_time
 from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.errors import ApiProblem, ClientError
 from cube.model.units import format_size, plural
 from cube.model.views.nodes import NodeView
-from cube.model.views.volumes import NodeVolumeView, SetAsideView, VolumeView
+from cube.model.views.volumes import NodeVolumeView, SetAsideView, StandbyView, VolumeView
 
 SHOWN_MAX = 3  # maximum number of task names in one row
 NODES_TIMEOUT_S = 9.0  # slower nodes are left out; this exceeds a node's own limit for measuring
@@ -26,6 +27,7 @@ _HEADER = (
     "BELONGS TO",
     "USED BY",
     "SIZE",
+    "STANDBY",
     "BACKUP",
     "IF THE NODE IS LOST",
     "AGE",
@@ -86,9 +88,9 @@ def _read_some(
 
 @command("ls")
 def volume_ls(settings: Settings) -> None:
-    """List volumes with their size, their last backup, and what would be lost with their node.
+    """List volumes with their size, standby and last backup, and what would be lost with their node.
 
-    The list includes volumes that no longer belong to a job, and data that a move or restore set aside.
+    The list includes volumes that no longer belong to a job, and data that was set aside.
     """
     client = settings.client
     volumes, nodes = client.volumes(), client.nodes()
@@ -119,7 +121,7 @@ def volume_ls(settings: Settings) -> None:
     table(_HEADER, rows, spare=("AGE", "USED BY", "BELONGS TO"))
     _print_advice(settings, volumes, [item for _, item in others])
     if any(copy.expires_at is None for copy in set_aside):
-        note("data that a restore set aside is kept until you run: cube volume rm NAME --node NODE")
+        note("data that was set aside is kept until you run: cube volume rm NAME --node NODE")
 
 
 def _other_volumes(
@@ -158,12 +160,18 @@ def _document(
     return {
         "items": [
             sized(one, one.node_name, "" if one.lost else one.engine_name)
-            | {"loss": "everything" if one.backup is None else "since_backup"}
+            | {"loss": _loss_code(one)}
             for one in volumes
         ],
         "others": [sized(one, node, one.name) for node, one in others],
         "set_aside": [sized(one, one.node_name, one.name) for one in set_aside],
     }
+
+
+def _loss_code(volume: VolumeView) -> str:
+    if volume.is_standby_newest:
+        return "since_standby"
+    return "everything" if volume.backup is None else "since_backup"
 
 
 def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
@@ -190,29 +198,52 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         backup = "none yet"
     if volume.backup_failure is not None:
         backup += f" (last try {style.state('failed')})"
+    if (standby := volume.standby) is not None and volume.is_standby_newest:
+        loss = _standby_loss(standby)
     return [
         volume.name,
         where,
         f"{volume.job}.{volume.group}.{volume.slot}",
         ", ".join(volume.tasks[:SHOWN_MAX]) or "–",
         "–" if volume.lost else _size(disks, volume.node_name, volume.engine_name),
+        _standby_cell(style, volume.standby),
         backup,
         loss,
         age(volume.created_at),
     ]
 
 
+def _standby_cell(style: Style, standby: StandbyView | None) -> str:
+    if standby is None:
+        return "–"
+    if not standby.node:
+        return "no node"
+    text = f"{standby.copy_node}, {age(standby.good_until)} old"
+    if standby.good_until is None:
+        text = f"{standby.node}, no copy yet"
+    is_behind = standby.status in ("failing", "late") and not standby.outlook
+    return f"{text} ({style.state(standby.status)})" if is_behind else text
+
+
+def _standby_loss(standby: StandbyView) -> str:
+    """Say what a failover would give up, and who starts it."""
+    if standby.outlook:  # the loss no longer grows with the age
+        return f"lose writes after {utc_time(standby.good_until)}"
+    who = "fails over by itself" if standby.automatic else "Cube asks first"
+    return f"lose the last {age(standby.good_until)}; {who}"
+
+
 def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> list[str]:
     owners, backup = ", ".join(item.claims[:SHOWN_MAX]), "not covered" if item.claims else "–"
     loss = "lose everything" if item.claims else "–"
     size = _size(disks, node, item.name)
-    return [item.reference or item.name, node, owners or "–", "–", size, backup, loss, "–"]
+    return [item.reference or item.name, node, owners or "–", "–", size, "–", backup, loss, "–"]
 
 
 def _set_aside_row(copy: SetAsideView, disks: Mapping[str, Disk]) -> list[str]:
     size = _size(disks, copy.node_name, copy.name)
     name = f"{copy.reference} (set aside)"
-    return [name, copy.node_name, "–", "–", size, "–", "–", age(copy.at)]
+    return [name, copy.node_name, "–", "–", size, "–", "–", "–", age(copy.at)]
 
 
 def _print_advice(
@@ -226,8 +257,25 @@ def _print_advice(
     failures = {volume.name: volume.backup_failure for volume in named if volume.backup_failure}
     for failure in list(failures.values())[:SHOWN_MAX]:
         note(f"{failure.what}: {failure.why}")
+    for line in list(dict.fromkeys(_standby_advice(named)))[:SHOWN_MAX]:
+        note(line)
     if named and not settings.client.settings().volume_repository:
         note("backups are off. next: cube cluster settings volume_repository=ADDRESS")
     if unowned := sum(not item.claims for item in others):
         verb = "belongs" if unowned == 1 else "belong"
         note(f"{plural(unowned, 'volume')} {verb} to no job. next: cube volume rm NAME")
+
+
+def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
+    """Yield notes about failovers and standbys, most urgent first."""
+    standbys = [(one, one.standby) for one in volumes if one.standby is not None]
+    for volume, standby in standbys:
+        if standby.outlook:
+            action = "history" if volume.operation else "failover"
+            next_command = f"cube volume {action} {volume.name}@{volume.node_name}"
+            yield f"{volume.name}: {standby.outlook}. next: {next_command}"
+    for failover in (one.failover for one in volumes if one.failover is not None):
+        yield f"{failover.summary}. next: cube volume ack {failover.volumes[0]}"
+    for volume, standby in standbys:
+        if standby.problem and not standby.outlook:
+            yield f"the standby of volume {volume.name} is not up to date: {standby.problem}"

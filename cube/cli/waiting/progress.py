@@ -226,6 +226,13 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
     return _Row(clean(task.name), clean(task.node_name or "–"), done, word, _why(task))
 
 
+_OPERATION_STEPS = {
+    ("move", "holding"): "copying the last changes",
+    ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to end",
+    ("failover", "holding"): "switching to the copy",
+}
+
+
 def state_of(operation: OperationView) -> str:
     """Return the step of a move, backup or restore, or "cancelled" if that is why it failed."""
     is_cancelled = operation.failure is not None and operation.failure.code == "cancelled"
@@ -234,7 +241,7 @@ def state_of(operation: OperationView) -> str:
 
 def _operation_row(operation: OperationView) -> _Row:
     source, target = operation.source, operation.target
-    word = "copying the last changes" if operation.step == "holding" else state_of(operation)
+    word = _OPERATION_STEPS.get((operation.kind, operation.step)) or state_of(operation)
     done, amount = BAR_WIDTH if operation.step == "done" else 0, ""
     if operation.is_active and operation.total_bytes > 0:
         done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)

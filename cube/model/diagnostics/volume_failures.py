@@ -37,6 +37,10 @@ _TEXTS = {
     FailureCode.BATCH_RUNNING: ("{detail} is using the volume and has not finished", "{again}"),
     FailureCode.STALLED: ("{detail} stopped copying while the tasks were stopped", "{again}"),
     FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
+    FailureCode.IN_USE: (
+        "a container on {node} still has volume {detail}",
+        "wait until the old task has been removed, then: {again}",
+    ),
     FailureCode.FOREIGN: (
         "volume {detail} was not created by this cluster",
         'if its job may have that data, add "volumes" to [drivers.docker] allow on its node',
@@ -96,6 +100,18 @@ _TEXTS = {
         "check volume_repository in cube cluster settings, and the secret backup/credentials",
     ),
 }
+# The texts that differ for a standby's round, which involves two nodes and is repeated anyway.
+_ROUND_TEXTS = {
+    FailureCode.FREEZE_TOO_LONG: (
+        "the tasks would have been frozen for more than {detail}",
+        "raise the volume's pause_max, choose a longer standby interval, or keep Docker's volumes "
+        "on a file system with reflinks (docs/volumes.md#large-volumes)",
+    ),
+    FailureCode.NO_SPACE: (
+        "{node} or the volume's own node {detail}",
+        "free disk space with cube node gc",
+    ),
+}
 
 
 def describe_failure(
@@ -117,11 +133,25 @@ def describe_failure(
     )
 
 
+def describe_round_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
+    """Return why a round of the standby on `node` failed, and what to do about it."""
+    values = {"name": name, "node": node, "again": "wait for the next round"}
+    why, hint = _ROUND_TEXTS.get(failure.code) or _TEXTS[failure.code]
+    values["detail"] = _detail(failure)
+    return why.format_map(values), " ".join(hint.partition("\n")[0].format_map(values).split())
+
+
+def volumes_named(names: tuple[str, ...]) -> str:
+    """Return `volume a` or `volumes a, b`."""
+    return f"volume {names[0]}" if len(names) == 1 else f"volumes {', '.join(names)}"
+
+
 def describe_set_aside(copy: SetAsideView) -> tuple[str, str]:
     """Return the error and the hint for a command that was given set-aside data as its volume."""
     return (
         f"{copy.reference} is old data of volume {copy.volume}, "
         f"which a {copy.replaced_by} set aside on {copy.node_name}",
+        f"{copy.open_command}    (copies it into a new volume)\n"
         f"its files are in the Docker volume {copy.name} on {copy.node_name}; "
         "to read them or put them back, see docs/volumes.md#undo-a-restore",
     )

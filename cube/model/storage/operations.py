@@ -71,6 +71,7 @@ class FailureCode(enum.StrEnum):
     BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
     STALLED = "stalled"  # the name of the target node that stopped copying
     NAME_TAKEN = "name_taken"  # the volume name that is already in use
+    IN_USE = "in_use"  # the name of the Docker volume that a container still has
     FOREIGN = "foreign"  # the name of the Docker volume that the cluster did not create
     NOT_ASSIGNED = "not_assigned"  # the name of the volume that the job's application does not own
     NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES"
@@ -187,7 +188,8 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     new Docker volumes' names. A restore reads `snapshot`. If `as_name` is set, `names` has one
     entry, which is restored to a new volume of that name while the original is left unchanged.
     `for_drain` marks a move that was started by draining the source node. `is_automatic` marks a
-    failover that the leader started because of `max_loss`.
+    failover that the leader started because of `max_loss`. A restore with `as_name` may copy the
+    Docker volume `set_aside` on the same node, instead of reading a snapshot.
     """
 
     id: str
@@ -199,6 +201,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     as_name: str = ""
     for_drain: bool = False
     is_automatic: bool = False
+    set_aside: str = ""
 
     @property
     def uses_standby(self) -> bool:
@@ -234,7 +237,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     def uses(self, node_id: NodeId, name: str) -> bool:
         """Return True if the operation reads or replaces the named volume on this node."""
         request = self.request
-        if node_id == request.source and name in request.names:
+        if node_id == request.source and name in request.names and not request.set_aside:
             return True
         return node_id == request.target and name in written_names(request)
 

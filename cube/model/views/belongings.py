@@ -10,7 +10,7 @@ class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
 
     `key` identifies a secret, config or image in a purge request. `node` is empty unless the data
     is on a known node. `kept` explains why the caller's purge would keep the item, and is empty if
-    it would remove it.
+    it would remove it. `note` says why the item may be worth keeping.
     """
 
     kind: str
@@ -18,6 +18,7 @@ class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     node: str = ""
     kept: str = ""
+    note: str = ""
 
     @property
     def label(self) -> str:

@@ -28,6 +28,57 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
     foreign: bool = False
 
 
+class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume's copy on another node, which is refreshed every `interval` seconds.
+
+    `status` is ok, starting, no_node, no_copy, failing or late; `problem` explains the last four.
+    `node` makes the next copy, and `copy_node` has the last good one. That copy has every write made
+    before `good_until`, which is null if there is none. `size_bytes`, `sent_bytes` and `pause`
+    describe its round, for all volumes that are copied together.
+
+    `automatic` is true if Cube would fail over without asking if the node were lost now. While the
+    volume's node is down or removed, `outlook` says when it will, or why it will not.
+    """
+
+    status: str
+    node: str = ""
+    interval: float = 0.0
+    copy_node: str = ""
+    good_until: str | None = None
+    size_bytes: int = 0
+    sent_bytes: int = 0
+    pause: float = 0.0
+    automatic: bool = False
+    max_loss: float = 0.0
+    failover_after: float = 0.0
+    problem: str = ""
+    outlook: str = ""
+
+
+class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
+    """A finished failover, which gave up the writes made after `good_until`.
+
+    `last_seen` is no earlier than the last contact with the old node. `stopped_by` is when its tasks
+    had certainly stopped, or null if one of them had no lease. `summary` says all this in words.
+    """
+
+    id: str
+    volumes: tuple[str, ...]
+    source: str
+    target: str
+    at: str | None
+    good_until: str | None
+    last_seen: str | None
+    stopped_by: str | None
+    automatic: bool
+    acknowledged: bool
+    summary: str
+
+
+class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
+    items: tuple[FailoverView, ...]
+
+
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     """A slot's volume and the node that holds it.
 
@@ -39,6 +90,9 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     directory, whose `name` begins with a slash. `operation` is the id of the move, backup or
     restore that is using the volume. `engine_name` is the name in the container engine, which
     differs from `name` after a move or restore.
+
+    `standby` is null if the volume has none and needs none. `failover` is the volume's newest
+    failover that has not been acknowledged.
     """
 
     name: str
@@ -56,6 +110,15 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     backup_interval: float = 0.0
     operation: str | None = None
     engine_name: str = ""
+    standby: StandbyView | None = None
+    failover: FailoverView | None = None
+
+    @property
+    def is_standby_newest(self) -> bool:
+        """Return True if the standby has a copy, and no backup is newer."""
+        good_until = self.standby and self.standby.good_until
+        backup_at = (self.backup and self.backup.at) or ""
+        return bool(good_until) and (good_until or "")[:19] >= backup_at[:19]
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,10 +172,11 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OperationView(msgspec.Struct, frozen=True, kw_only=True):
-    """A running or recently finished move, backup or restore.
+    """A running or recently finished move, backup, restore or failover.
 
-    `kind` is move, backup or restore. `step` is copying, holding (the tasks are stopped for the
-    last pass of a move), done or failed. `done_bytes` and `total_bytes` describe the current pass.
+    `kind` is one of those four. `step` is copying, holding (the tasks are stopped for the last pass
+    of a move), done or failed. A failover stays at copying until the old tasks' leases have ended.
+    `done_bytes` and `total_bytes` describe the current pass.
     They are 0 if unknown, and are always 0 in list responses. `source_removed` is true if the
     source node has been removed, in which case its name may now belong to another node.
     """
@@ -138,7 +202,7 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume's previous data, which a move or restore (`replaced_by`) left on a node.
+    """A volume's previous data, which a move, restore or failover (`replaced_by`) left on a node.
 
     `name` is its name in the container engine. `reference` is the name to use when removing it.
     `expires_at` is null if the data is kept until it is removed on request.
@@ -152,9 +216,14 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     at: str | None
     expires_at: str | None
 
+    @property
+    def open_command(self) -> str:
+        """Return the command that copies the data into a volume that a job can mount."""
+        return f"cube volume restore {self.reference} --node {self.node_name} --as NAME"
+
 
 class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume's backups, recent operations and previous data, each oldest first.
+    """A volume's backups, recent operations, previous data and failovers, each oldest first.
 
     If the repository could not be read, `backups` is empty and `repository_failure` says why.
     """
@@ -165,6 +234,8 @@ class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
     operations: tuple[OperationView, ...]
     set_aside: tuple[SetAsideView, ...]
     repository_failure: FailureView | None = None
+    standby: StandbyView | None = None
+    failovers: tuple[FailoverView, ...] = ()
 
 
 class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -189,7 +260,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted effect of a restore.
 
     `volumes` lists all volumes that are restored together, and `tasks` the tasks that restart.
-    `source` is the node that holds the current data, and `target` is the node to restore to.
+    `source` is the node that holds the current data, and `target` is the node to restore to. If
+    `set_aside` names old data, that is copied instead, and `backup.at` is when it was set aside.
     """
 
     volumes: tuple[str, ...]
@@ -201,3 +273,21 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[str, ...]
     as_name: str = ""
     warnings: tuple[str, ...] = ()
+    set_aside: str = ""
+
+
+class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The predicted effect of a failover, which gives up all writes made after `good_until`.
+
+    `volumes` lists all volumes that fail over together, and `tasks` the tasks that restart on
+    `target`. `consequences` holds the sentences to show before asking for confirmation.
+    """
+
+    volumes: tuple[str, ...]
+    source: str
+    source_id: str
+    source_status: str
+    target: str
+    good_until: str | None
+    tasks: tuple[str, ...]
+    consequences: tuple[str, ...]

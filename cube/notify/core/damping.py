@@ -19,6 +19,8 @@ DELAYS_MS = {
     FindingCode.NO_QUORUM: 10_000,  # much longer than an election
     FindingCode.NODE_DOWN: 0,  # the leader has already waited for `node_grace`
     FindingCode.NODE_SILENT: 20_000,
+    FindingCode.FAILOVER_POSSIBLE: 0,
+    FindingCode.FAILED_OVER: 0,
     FindingCode.DISK_FULL: 0,
     FindingCode.TASKS_FAILING: 15_000,
     FindingCode.JOB_FAILED: 0,
@@ -27,6 +29,7 @@ DELAYS_MS = {
     FindingCode.TASKS_UNPLACED: 30_000,
     FindingCode.TASKS_UNHEALTHY: 60_000,
     FindingCode.TASKS_WAITING: 900_000,
+    FindingCode.STANDBY_BEHIND: 60_000,
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
@@ -40,8 +43,9 @@ CLEAR_MS = 10_000  # how long a problem must be absent before it is over
 CLEAR_FACTOR = 6  # applied for each earlier announcement within FLAP_WINDOW_MS
 CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
-# After this many notices within BURST_MS, only a node's failure is announced without waiting.
+# After this many notices within BURST_MS, only URGENT_CODES are announced without waiting.
 BURST_NOTICES, BURST_MS = 10, 600_000
+URGENT_CODES = (FindingCode.NODE_DOWN, FindingCode.FAILOVER_POSSIBLE, FindingCode.FAILED_OVER)
 # The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
 # deployer could silence every other message by submitting jobs that fail.
 JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
@@ -102,7 +106,7 @@ class Damper:
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
         opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
-        is_urgent = any(one.code is FindingCode.NODE_DOWN for one in opened)
+        is_urgent = any(one.code in URGENT_CODES for one in opened)
         if not (opened or closed) or (recent >= BURST_NOTICES and not is_urgent):
             return None
         return RecordFindings(tuple(opened), tuple(closed))
@@ -142,8 +146,14 @@ def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
             | FindingCode.WARNING
         ):
             return None
-        case FindingCode.BACKUP_FAILED | FindingCode.BACKUP_LATE:
-            return owners.get(NameKind.VOLUME.of(finding.subject), "")
+        case (
+            FindingCode.BACKUP_FAILED
+            | FindingCode.BACKUP_LATE
+            | FindingCode.STANDBY_BEHIND
+            | FindingCode.FAILOVER_POSSIBLE
+            | FindingCode.FAILED_OVER
+        ):
+            return owners.get(NameKind.VOLUME.of(finding.subject.partition("@")[0]), "")
         case FindingCode.CERTIFICATE:
             return owners.get(NameKind.JOB.of(finding.name), "")
         case _:

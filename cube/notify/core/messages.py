@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import datetime
 import re
 from collections.abc import Sequence
 
 from cube.model.findings import Finding, describe
 from cube.model.notifications import Notice
+from cube.model.units import format_time
 from cube.ports.notify import Message
 
 ITEMS_MAX = 20  # problems that one message describes
@@ -46,8 +46,7 @@ def _headline(finding: Finding, is_over: bool) -> str:
 
 
 def _paragraph(finding: Finding, is_over: bool, at_ms: int) -> str:
-    at = datetime.datetime.fromtimestamp(at_ms // 1000, datetime.UTC)
-    lines = [f"{_headline(finding, is_over)} ({at:%Y-%m-%d %H:%M:%S} UTC)"]
+    lines = [f"{_headline(finding, is_over)} ({format_time(at_ms)})"]
     if not is_over:
         words = describe(finding)
         lines += [f"  {words.detail}"] if words.detail else []

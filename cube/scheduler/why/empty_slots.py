@@ -199,6 +199,7 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             return
         case WaitCause.ON_PARTITION:
             summary, have = detail, left if wait.until_ms else ""
+            hints = tuple(restore_hints(view, slots))
             if wait.until_ms:
                 is_new = not any(number in view.slots for number in slots)
                 prefix = f"{count} {are} waiting, {left} at most"

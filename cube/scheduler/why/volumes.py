@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.volume_standbys import watched_set
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.volumes import Volume
@@ -13,12 +14,13 @@ from cube.model.units import format_duration
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.why.group import GroupView, task_count
+from cube.scheduler.why.standbys import describe_outlook, failover_hint
 
 HINTS_MAX = 3
 
 
 def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
-    """Suggest a restore for each slot whose volumes are on a node that is down or was removed.
+    """Suggest a failover or restore for each slot whose volumes are on a node that is down or was removed.
 
     Each hint names only one of the slot's volumes, because restoring it on another node restores
     the whole volume set.
@@ -32,10 +34,22 @@ def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
             continue  # a host directory has no backup
         node = state.nodes.get(volumes[0].node_id)
         if node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-            hints[_restore_hint(view, volumes[0])] = None
+            both = [*_failover_hints(view, volumes[0]), _restore_hint(view, volumes[0])]
+            hints |= dict.fromkeys(both)
         if len(hints) > HINTS_MAX:
             break
     return [hint for hint in hints if hint][:HINTS_MAX]
+
+
+def _failover_hints(view: GroupView, volume: Volume) -> list[str]:
+    state = view.state
+    if state.storage.standby_of(volume.node_id, volume.name) is None:
+        return []
+    volume_set = set_of(state, volume.node_id, volume.name)
+    watched = None if volume_set is None else watched_set(state, volume_set, view.now_ms)
+    if watched is None or watched.copy is None:
+        return []
+    return [f"{failover_hint(state, watched)}; {describe_outlook(state, watched, view.now_ms)}"]
 
 
 def _restore_hint(view: GroupView, volume: Volume) -> str:
@@ -66,7 +80,8 @@ def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
     """Return the move that keeps the task stopped, if there is one."""
     for operation in view.state.storage.operations:
         request = operation.request
-        if operation.step is OperationStep.HOLDING and request.source == task.node_id:
+        is_held = request.kind is OperationKind.MOVE and operation.step is OperationStep.HOLDING
+        if is_held and request.source == task.node_id:
             volume_set = set_of(view.state, request.source, request.names[0])
             if volume_set is not None and task in tasks_of_set(view.state, volume_set):
                 return operation

@@ -8,6 +8,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
+from cube.model.diagnostics.volume_standbys import describe_loss
 from cube.model.failovers import is_gone, unacknowledged_failover, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
@@ -111,7 +112,7 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
     """Return why the operation cannot start, or None if it can."""
     if problem := _malformed(request):
         return Rejected(RejectReason.INVALID, problem)
-    volume_set = set_of(state, request.source, request.names[0])
+    volume_set = _set_of_request(state, request)
     if volume_set is None:
         source = state.name_of_node(request.source)
         return Rejected(
@@ -134,6 +135,16 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
     if request.kind is OperationKind.BACKUP and (problem := _backup_limit(state, volume_set)):
         return Rejected(RejectReason.LIMIT, problem)
     return None
+
+
+def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> VolumeSet | None:
+    """Return the volume set that the operation reads. Set-aside data is a set without tasks."""
+    if not request.set_aside:
+        return set_of(state, request.source, request.names[0])
+    known = ((one.node_id, one.name, one.engine_name) for one in state.storage.set_aside)
+    if (request.source, request.names[0], request.set_aside) not in known:
+        return None
+    return VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
 
 
 def _failover_obstacle(
@@ -186,7 +197,12 @@ def _malformed(request: StartVolumeOperation) -> str:
     if len(set(request.names)) < len(request.names):
         return "a volume is named twice"
     is_restore = request.kind is OperationKind.RESTORE
-    if is_restore != bool(request.snapshot) or (request.as_name and not is_restore):
+    is_local = request.as_name and request.source == request.target and not request.snapshot
+    if request.set_aside and not is_local:
+        return "data that was set aside can be restored only under a new name on its own node"
+    if is_restore != bool(request.snapshot or request.set_aside) or (
+        request.as_name and not is_restore
+    ):
         return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
     if request.as_name and len(request.names) > 1:
         return "only one volume can be restored under a new name"
@@ -211,7 +227,7 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     used = [*(one.copy_id for one in copies), *(one.id for one in state.storage.failovers)]
     if state.storage.operation(request.id) or request.id in used:
         return f"operation {request.id} already exists"
-    wanted = [(request.source, name) for name in request.names]
+    wanted = [(request.source, name) for name in request.names if not request.set_aside]
     wanted += [(request.target, name) for name in written_names(request)]
     displaced = displaced_backups(state, request)
     for other in state.storage.active():
@@ -581,5 +597,7 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     draft.storage = msgspec.structs.replace(draft.storage, operations=kept)
     request, failure = operation.request, operation.failure
     detail = "" if failure is None else failure.code.value
+    if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.DONE):
+        detail = describe_loss(draft.storage.failovers[-1])
     kind = f"volume_{request.kind.value}_{operation.step.value}"
     announce(draft, kind, ", ".join(request.names), detail)

@@ -20,6 +20,7 @@ COPY_TIMEOUT_S = 12 * 3600.0
 REMOVE_TIMEOUT_MS = 600_000  # the engine responds after it has deleted every file
 # du prints a total even if it fails because a task deleted a file in the meantime.
 MEASURE = 'du -sx --block-size=1 "$0"; du -sx --inodes "$0"'
+COPY = 'cp -aT --reflink=auto "$0" "$1" && sync -f "$1"'
 _TWO_NUMBERS = re.compile(rb"(\d+)\D+(\d+)\D*")
 
 
@@ -60,7 +61,7 @@ class EngineVolumeDisk:
 
     async def copy(self, source: str, target: str) -> None:
         tool = Tool(
-            argv=("cp", "-aT", "--reflink=auto", f"{VOLUMES}/source", f"{VOLUMES}/target"),
+            argv=("sh", "-c", COPY, f"{VOLUMES}/source", f"{VOLUMES}/target"),
             mounts=(ToolMount(source, "source"), ToolMount(target, "target", is_writable=True)),
         )
         result = await self._toolbox.run(tool, timeout_s=COPY_TIMEOUT_S)

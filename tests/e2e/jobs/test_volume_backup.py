@@ -56,6 +56,14 @@ def test_restore_brings_back_what_the_before_command_wrote(
         cluster.serving("notes", 1)
         assert cluster.cube("exec", "notes.db.0", "--", "cat", "/data/dump").stdout == "dumped\n"
 
+        cluster.cube("volume", "restore", "notes_data.cube-original", "--as", "notes_old")
+        reader = COMPOSE.partition("volumes: [")[0].replace("notes", "reader")
+        reader += "volumes: [notes_old:/data]\nvolumes: {notes_old: {external: true}}\n"
+        (cluster.directory / "reader.yaml").write_text(reader)
+        cluster.run("reader.yaml")
+        assert cluster.cube("exec", "reader.db.0", "--", "cat", "/data/newer").stdout == "dumped\n"
+        cluster.cube("rm", "reader", "--yes")
+
         # Undo the restore as the guide describes.
         cluster.cube("stop", "notes")
         cluster.cube("volume", "backup", "notes_data")

@@ -36,7 +36,8 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
-from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
+from tests.support.builders import START_MS, TERM, Machine, World, job_spec, node_facts
+from tests.support.volume_operations import assign_standby, finish_failover, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.api.security.test_api_ca import init_ca
@@ -161,6 +162,9 @@ STORY: list[Any] = [
     ("POST", "/v1/volumes/blog_db/restore", {"snapshot": "5f1c09ab"}), lambda api: finish_restore(api),
     ("GET", "/v1/volumes/blog_db/history"), ("GET", "/v1/volumes/set-aside"),
     ("GET", "/v1/volumes/blog_db/move?node=n2"), ("POST", "/v1/volumes/blog_db/move", {"node": "n2"}),
+    lambda api: with_lost_home(api), ("GET", "/v1/volumes/mail_db/failover"),
+    ("POST", "/v1/volumes/mail_db/failover"), lambda api: finish_failover(api.world),
+    ("POST", "/v1/volumes/mail_db/ack"),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),
@@ -168,7 +172,7 @@ STORY: list[Any] = [
 ]  # fmt: skip
 
 
-def mark_down(world: World, node: str) -> None:
+def mark_down(world: Machine, node: str) -> None:
     world.do(c.SetNodeStatus(TERM, world.state.node_names[node], NodeStatus.DOWN))
 
 
@@ -209,6 +213,14 @@ def with_backups(api: Served) -> None:
     backup = VolumeSnapshot(id=8 * "5f1c09ab", at_ms=START_MS, series={"blog_db": n1})
     copied = CopyProgress(12 << 20, 48 << 20)
     api.shared.volumes = FakeLocalVolumes({"blog_db": 48 << 20}, copied=copied, backups=[backup])
+
+
+def with_lost_home(api: Served) -> None:
+    """Add a node that is down, with a volume whose standby is on n1."""
+    api.world.do(c.RegisterNode(node_facts("n9", 9)))
+    with_volume_on(api, "n9", "mail")
+    record_round(api.world, assign_standby(api.world, "n9", "n1", "mail_db").id)
+    mark_down(api.world, "n9")
 
 
 def finish_restore(api: Served) -> None:

@@ -46,6 +46,8 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
             "job": "shop", "group": "db", "slot": 0, "tasks": ["shop.db.0"], "lost": False,
             "backup": None, "backup_failure": None, "backup_interval": 0, "operation": None,
             "engine_name": "data",
+            "standby": None,
+            "failover": None,
         }  # fmt: skip
         api.world.do(c.StopJob("shop"))
         (task,) = api.world.state.tasks.values()

@@ -36,6 +36,7 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
+from tests.support.volume_operations import assign_standby, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS
 from tests.unit.cli.images.test_cli_images import ONE, push
@@ -60,6 +61,7 @@ ASKS = {
     "run": "--detach --name shop -- true",
     "secret rm": "unused",
     "token rm": IDS[TokenRole.VIEWER],
+    "volume failover": "posts --timeout 1s",
     "volume recover": "lost --empty",
     "volume restore": "posts --timeout 1s",
     "volume rm": "unclaimed",
@@ -89,6 +91,7 @@ DOES_NOT_ASK = {
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
+    "it only ends a warning, and deletes nothing": "volume ack",
     "it only relays the connections of other programs": "port-forward",
     "the user names the program that it runs": "exec, task run",
 }
@@ -113,6 +116,7 @@ DESTRUCTIVE_ROUTES = {
     "POST /v1/jobs/{job}/purge": "rm",
     "POST /v1/jobs/{job}/rollback": "rollback",
     "POST /v1/volumes/recover": "volume recover",
+    "POST /v1/volumes/{volume}/failover": "volume failover",
     "POST /v1/volumes/{volume}/restore": "volume restore",
     "PUT /v1/nodes/{node}/drain": "node drain",
 }
@@ -133,7 +137,8 @@ HARMLESS_ROUTES = """
     PUT /v1/secrets/{name}, PUT /v2/{name}/manifests/{reference}, POST /v2/{name}/blobs/uploads/,
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
-    POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel"""
+    POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel,
+    POST /v1/volumes/{volume}/ack"""
 
 
 def names_in(text: str) -> list[str]:
@@ -203,6 +208,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     world.running(job_spec("shop"), "n1")
     world.running(job_spec("blog", db=database("posts")), "n2")
     world.running(job_spec("wiki", db=database("lost")), "n3")
+    record_round(world, assign_standby(world, "n2", "n1", "posts").id)
     for name in ("n2", "n3"):
         world.do(c.SetNodeStatus(TERM, world.state.node_names[name], NodeStatus.DOWN, "gone"))
     world.do(c.RemoveNode(world.state.node_names["n3"]))

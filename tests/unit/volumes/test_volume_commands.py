@@ -251,7 +251,7 @@ async def test_ls_shows_sizes_and_loss_when_a_measurement_hangs(
     data, wal = (
         " ".join(row.split()) for row in (await shop.run("volume ls")).out.splitlines()[1:]
     )
-    assert "1 GiB none yet lose everything" in data and "– none yet" in wal
+    assert "1 GiB – none yet lose everything" in data and "– – none yet" in wal
     assert (await shop.back_up()).code == 0
     assert "lose the last" in (await shop.run("volume ls")).out
 

@@ -21,6 +21,7 @@ from cube.model.images.repository import short
 from cube.model.job import NAME_CHARS_MAX
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.operations import OperationKind
 from cube.model.units import listed
 from cube.model.views.belongings import BelongingsView, BelongingView, JobPurged
 from cube.model.volume_claims import node_name
@@ -64,7 +65,15 @@ def _view(call: Call, state: ClusterState, item: Belonging) -> BelongingView:
     node = item.node_id and node_name(state, item.node_id, item.name)
     name = _image_name(state, item.name) if item.kind is Kind.IMAGE else item.name
     kept = _why_kept(call, state, item, node)
-    return BelongingView(kind=item.kind.value, name=name, key=item.key, node=node, kept=kept)
+    is_diverged = item.kind is Kind.VOLUME and any(
+        (copy.reference, copy.node_id) == (item.name, item.node_id)
+        for copy in state.storage.set_aside
+        if copy.replaced_by is OperationKind.FAILOVER
+    )
+    note = "the only copy of the writes that a failover gave up" if is_diverged else ""
+    return BelongingView(
+        kind=item.kind.value, name=name, key=item.key, node=node, kept=kept, note=note
+    )
 
 
 def _image_name(state: ClusterState, reference: str) -> str:

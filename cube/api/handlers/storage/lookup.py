@@ -10,7 +10,7 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import set_aside_view
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_set_aside
-from cube.model.storage.operations import VolumeData
+from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.repository import ADDRESS_EXAMPLE
 from cube.model.volume_claims import all_volumes, node_name, records_named
 from cube.model.volume_sets import VolumeSet, set_of
@@ -58,6 +58,29 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     volume_set = set_of(state, matches[0], name)
     assert volume_set is not None, "every record belongs to a set"
     return state.storage.data_of(matches[0], name), volume_set
+
+
+def find_set_aside(state: ClusterState, reference: str, node: str) -> SetAsideCopy | None:
+    """Find set-aside data by `NAME` or `NAME@NODE`. Return None if no such data has this name.
+
+    Raise Problem if it is not on `node`, or if several nodes have it and none is named.
+    """
+    name, _, at = reference.partition("@")
+    copies = [
+        one
+        for one in state.storage.set_aside
+        if one.reference == name and one.node_id in state.nodes
+    ]
+    matches = [
+        one for one in copies if {at, node} <= {"", one.node_id, state.name_of_node(one.node_id)}
+    ]
+    if copies and len(matches) != 1:
+        places = sorted(state.name_of_node(one.node_id) for one in copies)[:CANDIDATES_MAX]
+        hint = " or ".join(f"--node {place}" for place in places)
+        if matches:
+            raise Problem("ambiguous", f"{len(matches)} nodes have {name}", hint=hint)
+        raise Problem("refused", f"{name} can be opened only on its own node", hint=hint)
+    return matches[0] if matches else None
 
 
 def require_repository(state: ClusterState) -> None:

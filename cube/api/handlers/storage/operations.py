@@ -23,9 +23,16 @@ from cube.api.handlers.storage.lookup import find_volume, require_repository
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import shown
-from cube.api.render_volumes import operation_view, set_aside_view, snapshot_view
+from cube.api.render_volumes import (
+    failover_view,
+    operation_view,
+    set_aside_view,
+    snapshot_view,
+    standby_view,
+)
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_standbys import failovers_of, watched_set
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -66,6 +73,7 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `node` defaults to the volume's node, or to any suitable node if the volume's node is down or
     removed. With `as_name`, the data goes into a new volume of that name, and no task is affected.
+    The path may then name data that was set aside, which is copied instead of a backup.
     """
 
     snapshot: str = ""
@@ -76,7 +84,7 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def plan_move(call: Call) -> Reply[MovePlan]:
     """Show what moving a volume to another node would do. Nothing is changed."""
     node = call.query.get("node", "")
-    _, plan = await plans.plan_move(call, _new_id(call), call.path("volume"), node)
+    _, plan = await plans.plan_move(call, new_operation_id(call), call.path("volume"), node)
     return call.json(plan)
 
 
@@ -87,7 +95,7 @@ async def move_volume(call: Call) -> Reply[OperationView]:
     async def make_request(id_: str) -> StartVolumeOperation:
         return (await plans.plan_move(call, id_, call.path("volume"), body.node))[0]
 
-    return await _start(call, data, make_request)
+    return await start_operation(call, data, make_request)
 
 
 async def back_up_volume(call: Call) -> Reply[OperationView]:
@@ -107,7 +115,7 @@ async def back_up_volume(call: Call) -> Reply[OperationView]:
         plans.check_start(call.state, request)
         return request
 
-    return await _start(call, data, make_request)
+    return await start_operation(call, data, make_request)
 
 
 async def plan_restore(call: Call) -> Reply[RestorePlan]:
@@ -119,7 +127,7 @@ async def plan_restore(call: Call) -> Reply[RestorePlan]:
         node=call.query.get("node", ""),
         as_name=call.query.get("as_name", ""),
     )
-    _, plan = await plans.plan_restore(call, _new_id(call), choice)
+    _, plan = await plans.plan_restore(call, new_operation_id(call), choice)
     return call.json(plan)
 
 
@@ -141,19 +149,19 @@ async def restore_volume(call: Call) -> Reply[OperationView]:
     async def make_request(id_: str) -> StartVolumeOperation:
         return (await plans.plan_restore(call, id_, choice))[0]
 
-    return await _start(call, data, make_request)
+    return await start_operation(call, data, make_request)
 
 
-def _new_id(call: Call) -> str:
+def new_operation_id(call: Call) -> str:
     """Return an id for a volume operation. A repeated request gets the same id."""
     seed = call.command_id or call.api.new_id()
     return hashlib.sha256(seed.encode()).hexdigest()[:ID_CHARS]
 
 
-async def _start(
+async def start_operation(
     call: Call, data: bytes, make_request: Callable[[str], Awaitable[StartVolumeOperation]]
 ) -> Reply[OperationView]:
-    id_ = _new_id(call)
+    id_ = new_operation_id(call)
     await call.catch_up()
     # A repeated request would fail the checks because of its own operation. It is still proposed,
     # so that the log rejects a key that is reused with another body.
@@ -233,9 +241,9 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
 
 
 async def show_history(call: Call) -> Reply[VolumeHistory]:
-    """Show a volume's backups, recent operations and old copies that were set aside."""
-    state = call.state
-    data, _ = find_volume(state, call.path("volume"))
+    """Show a volume's backups, standby, recent operations and old copies that were set aside."""
+    state, now_ms = call.state, call.api.now_ms()
+    data, volume_set = find_volume(state, call.path("volume"))
     name, node = data.name, node_name(state, data.node_id, data.name)
     snapshots, failure = [], None
     try:
@@ -263,5 +271,7 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
             if copy.name == name and copy.node_id in state.nodes and copy.node_id not in others
         ),
         repository_failure=failure,
+        standby=standby_view(state, watched_set(state, volume_set, now_ms), now_ms),
+        failovers=tuple(map(failover_view, failovers_of(state, data.node_id, name))),
     )
     return call.json(history)

@@ -10,25 +10,34 @@ from cube.api.call import Call
 from cube.api.errors import Problem, refused
 from cube.api.handlers.storage.lookup import (
     choose_snapshot,
+    find_set_aside,
     find_volume,
     require_repository,
 )
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import space_of
 from cube.api.lookup import find_node
+from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
+from cube.model.failovers import is_gone, usable_copy
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.storage.operations import FailureCode, OperationKind, StartVolumeOperation
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationKind,
+    SetAsideCopy,
+    StartVolumeOperation,
+)
+from cube.model.storage.standbys import StandbyCopy
 from cube.model.storage.volumes import is_common_host_path
-from cube.model.units import format_size
+from cube.model.units import format_size, format_time
 from cube.model.views.dry_runs import VolumeSetView
-from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
+from cube.model.views.volumes import BackupView, MovePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
@@ -76,10 +85,12 @@ async def plan_move(
         own = node_name(state, data.node_id, data.name)
         raise Problem(
             "refused",
-            f"its node {own} is {_status(source)}"
+            f"its node {own} is {status_of(source)}"
             if source
             else f"it was lost with the former {own}",
-            hint=f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
+            hint=f"cube volume failover {reference}    (uses its standby)"
+            if _newer_standby(state, volume_set, data.backup.at_ms if data.backup else 0)
+            else f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
         )
     names = volume_set.named_volumes
     request = StartVolumeOperation(
@@ -96,14 +107,14 @@ async def plan_move(
     last_pass_s = (
         size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
     )
-    warnings = _bind_mount_warnings(state, volume_set, target)
+    warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
         warnings += (f"the move fails unless {task.name} finishes while the data is being copied",)
     return request, MovePlan(
         volumes=names,
         source=source.name,
         target=target.name,
-        tasks=_service_tasks(state, volume_set, with_ended=False),
+        tasks=service_tasks(state, volume_set, with_ended=False),
         size_bytes=None if used.unmeasured else size_bytes,
         free_bytes=space.free_bytes,
         interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
@@ -126,8 +137,10 @@ async def plan_restore(
 ) -> tuple[StartVolumeOperation, RestorePlan]:
     """Return the command that starts a restore, and its effect. Raise Problem if it cannot succeed."""
     state = call.state
+    if choice.as_name and (aside := find_set_aside(state, choice.reference, choice.node)):
+        return _plan_opening(state, id_, aside, choice)
     data, volume_set = find_volume(state, choice.reference)
-    require_repository(state)
+    _require_repository(state, volume_set, choice.reference)
     source = state.nodes.get(data.node_id)
     target = _restore_target(state, volume_set, choice)
     try:
@@ -166,8 +179,9 @@ async def plan_restore(
         command = f"cube volume restore {choice.reference} --at {snapshot.id}{options}"
         raise Problem("refused", warnings[0], hint=f"{command}    (if it is the right data)")
     check_start(state, request)
+    warnings += _standby_warnings(state, volume_set, snapshot, choice)
     if relocates:
-        warnings += _bind_mount_warnings(state, volume_set, target)
+        warnings += bind_mount_warnings(state, volume_set, target)
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
     is_whole = len(request.names) == len(snapshot.series)  # only the backup's total size is known
     _check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
@@ -175,13 +189,71 @@ async def plan_restore(
         volumes=request.names,
         source=node_name(state, data.node_id, data.name),
         source_id=data.node_id,
-        source_status=_status(source),
+        source_status=status_of(source),
         target=target.name,
         backup=snapshot_view(state, snapshot, data),
-        tasks=() if choice.as_name else _service_tasks(state, volume_set),
+        tasks=() if choice.as_name else service_tasks(state, volume_set),
         as_name=choice.as_name,
         warnings=warnings,
     )
+
+
+def _plan_opening(
+    state: ClusterState, id_: str, aside: SetAsideCopy, choice: RestoreChoice
+) -> tuple[StartVolumeOperation, RestorePlan]:
+    """Plan to copy data that was set aside into a new volume on the same node."""
+    node = state.nodes[aside.node_id]
+    if choice.snapshot or choice.at_ms is not None:
+        raise Problem("refused", f"{aside.reference} has no backups", hint="leave out --at")
+    request = StartVolumeOperation(
+        id=id_,
+        kind=OperationKind.RESTORE,
+        names=(aside.name,),
+        source=node.id,
+        target=node.id,
+        as_name=choice.as_name,
+        set_aside=aside.engine_name,
+    )
+    check_start(state, request)
+    return request, RestorePlan(
+        volumes=request.names,
+        source=node.name,
+        source_id=node.id,
+        source_status=status_of(node),
+        target=node.name,
+        backup=BackupView(snapshot="", at=rfc3339(aside.at_ms)),
+        tasks=(),
+        as_name=choice.as_name,
+        set_aside=aside.reference,
+    )
+
+
+def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: str) -> None:
+    try:
+        require_repository(state)
+    except Problem as problem:
+        if is_gone(state, volume_set.node_id) and usable_copy(state, volume_set):
+            problem.hint = f"cube volume failover {reference}    (uses its standby)"
+        raise
+
+
+def _standby_warnings(
+    state: ClusterState, volume_set: VolumeSet, snapshot: VolumeSnapshot, choice: RestoreChoice
+) -> tuple[str, ...]:
+    """Return a warning if a failover would lose less than the restore."""
+    copy = _newer_standby(state, volume_set, snapshot.at_ms)
+    if copy is None or choice.as_name or not is_gone(state, volume_set.node_id):
+        return ()
+    return (
+        f"the standby on {state.name_of_node(copy.node_id)} is newer, and good until "
+        f"{format_time(copy.at_ms)}; cube volume failover {choice.reference} loses less",
+    )
+
+
+def _newer_standby(state: ClusterState, volume_set: VolumeSet, at_ms: int) -> StandbyCopy | None:
+    """Return the standby's copy of the volume set, if it is newer than `at_ms`."""
+    copy = usable_copy(state, volume_set)
+    return copy if copy is not None and copy.at_ms > at_ms else None
 
 
 def _owner_warnings(
@@ -199,7 +271,7 @@ def _owner_warnings(
     )
 
 
-def _status(node: Node | None) -> str:
+def status_of(node: Node | None) -> str:
     if node is None:
         return "removed"
     return NodeStatus.DOWN.value if node.is_braked else node.status.value
@@ -272,7 +344,7 @@ def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
         )
 
 
-def _service_tasks(
+def service_tasks(
     state: ClusterState, volume_set: VolumeSet, *, with_ended: bool = True
 ) -> tuple[str, ...]:
     """Return the names of the long-running service tasks that use the volume set.
@@ -298,7 +370,7 @@ def _service_tasks(
     return tuple(sorted(names))
 
 
-def _bind_mount_warnings(
+def bind_mount_warnings(
     state: ClusterState, volume_set: VolumeSet, target: Node
 ) -> tuple[str, ...]:
     """Return a warning for each bind-mounted host directory that a move would leave behind."""
@@ -347,7 +419,7 @@ def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...
         VolumeSetView(
             volumes=found.names,
             engine_names=tuple(state.storage.data_of(node.id, n).engine_name for n in found.names),
-            tasks=_service_tasks(state, found),
+            tasks=service_tasks(state, found),
             target=targets.get(found.names),
             reason="" if found.names in targets else _why_it_stays(state, found),
         )

@@ -1,4 +1,4 @@
-// The volumes page: where each volume is, how old its backup is, and the actions that move, back up and restore it.
+// The volumes page: where each volume is, how old its standby and backup are, and the actions that move, back up, restore and fail it over.
 import { api } from "../lib/api.js";
 import { now, second } from "../lib/clock.js";
 import { useAsked } from "../lib/fetching.js";
@@ -12,7 +12,10 @@ import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets
 
 const LATE_INTERVALS = 2; // as in cube/model/diagnostics/volume_backups.py
 const FINISHED_SHOWN = 5;
-const KINDS = { move: "Move", backup: "Backup", restore: "Restore" };
+const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover" };
+const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to end", "failover holding": "switching to the copy" };
+const STANDBY_WORDS = { no_node: "no node", no_copy: "no copy yet", failing: "failing", late: "late" };
+const REFRESH_S = 5; // a standby's rounds cause no events
 
 const pathOf = (volume, action) => `/v1/volumes/${encodeURIComponent(`${volume.name}@${volume.node_id}`)}/${action}`;
 const isUp = (volume) => nodes.value.some((node) => node.id === volume.node_id && node.status === "ready");
@@ -72,10 +75,20 @@ async function restore(volume) {
   });
 }
 
+async function failOver(volume) {
+  const plan = await api.get(pathOf(volume, "failover"));
+  ask({
+    title: `Fail over ${volume.name} to ${plan.target}`, button: "Fail over", danger: true, done: `${volume.name} is failing over.`, command: `cube volume failover ${volume.reference}`,
+    text: html`<div class="bones"><p><b>${list(plan.volumes)}</b> will continue from the standby's copy on ${plan.target}.</p><ul>${plan.consequences.map((line) => html`<li>${line}</li>`)}</ul></div>`,
+    run: () => api.post(pathOf(volume, "failover")),
+  });
+}
+
 function Actions({ volume, hasRepository }) {
   if (volume.name.startsWith("/")) return null;
   if (volume.operation) return html`<${State} look="wait" word="in progress" />`;
   return html`<div class="row">
+    ${may("operator") && volume.standby?.outlook && html`<button onClick=${() => act("", () => failOver(volume))}>Fail over…</button>`}
     ${may("operator") && isUp(volume) && html`<button onClick=${() => act("", () => move(volume))}>Move…</button>`}
     ${may("deployer") && isUp(volume) && hasRepository && html`<button onClick=${() => act(`${volume.name} is being backed up.`, () => api.post(pathOf(volume, "backup")))}>Back up</button>`}
     ${may("operator") && hasRepository && html`<button onClick=${() => act("", () => restore(volume))}>Restore…</button>`}</div>`;
@@ -93,6 +106,24 @@ function Backup({ volume }) {
   return html`${isLate && html`<${State} look="warn" word="late" /> `}${last}<span class="soft">${interval ? `, every ${duration(interval)}` : ", now off"}</span>`;
 }
 
+function Standby({ volume: { standby } }) {
+  if (!standby) return html`<span class="soft">off</span>`;
+  const word = !standby.outlook && STANDBY_WORDS[standby.status];
+  return html`${word && html`<${State} look="warn" word=${word} /> `}${standby.good_until && html`${standby.copy_node}, <${Ago} at=${standby.good_until} />`}
+    ${standby.status === "starting" && html`<span class="soft">${standby.node}, making the first copy</span>`}${word && html` <span class="soft">${standby.problem}</span>`}`;
+}
+
+// The cluster words these texts, so that their times agree with those of the command line and the notifications.
+function Failovers({ volumes }) {
+  const waiting = volumes.filter((one) => one.standby?.outlook);
+  const unseen = [...Map.groupBy(volumes.filter((one) => one.failover), (one) => one.failover.id).values()].map(([first]) => first);
+  const acknowledge = (one) => act("The failover was acknowledged.", () => api.post(`/v1/volumes/${encodeURIComponent(one.name)}@${one.failover.target}/ack`));
+  return waiting.length + unseen.length > 0 && html`<${Panel} title="Failovers" id="failovers"><div class="wide"><table class="stack"><tbody>
+    ${waiting.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td><td class="whole">${one.standby.outlook}</td><td></td></tr>`)}
+    ${unseen.map((one) => html`<tr key=${one.failover.id}><td><code>${one.name}</code></td><td class="whole">${one.failover.summary}</td>
+      <td class="whole">${may("operator") && html`<button onClick=${() => acknowledge(one)}>Acknowledge</button>`}</td></tr>`)}</tbody></table></div><//>`;
+}
+
 // Measuring reads the whole directory tree, so each node is asked only when the page opens or its volumes change.
 function Measure({ node, copies, onSizes }) {
   const sizes = useAsked(`/v1/nodes/${node}/volume-space`, copies).value?.sizes;
@@ -100,12 +131,18 @@ function Measure({ node, copies, onSizes }) {
   return null;
 }
 
-const loss = ({ backup }) => (backup ? `lose the last ${age(backup.at)}` : "lose everything");
+// As in cube/cli/commands/volume_list.py.
+function loss({ backup, standby }) {
+  const at = standby?.good_until;
+  if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
+  if (standby.outlook) return `lose writes after ${at.slice(0, 19).replace("T", " ")} UTC`;
+  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : "Cube asks first"}`;
+}
 
 function Running({ operation }) {
   const path = `/v1/volume-operations/${operation.id}`;
   const { done_bytes: done, total_bytes: total } = useAsked(path, second.value).value ?? {}; // progress causes no events
-  return html`<div class="row copying"><${State} look="wait" word=${operation.step === "holding" ? "last pass; tasks are stopped" : "copying"} />
+  return html`<div class="row copying"><${State} look="wait" word=${STEPS[`${operation.kind} ${operation.step}`] ?? "copying"} />
     ${total > 0 && html`<${Progress} done=${done} of=${total} label="Copied" /><span class="soft">${size(done)} of ${size(total)}</span>`}
     ${may("operator") && html`<button onClick=${() => act("It was cancelled.", () => api.post(`${path}/cancel`))}>Cancel</button>`}</div>`;
 }
@@ -123,7 +160,7 @@ function Operations() {
 }
 
 export function Volumes() {
-  const page = useAsked("/v1/volumes?limit=1000", events.value).value;
+  const page = useAsked("/v1/volumes?limit=1000", `${events.value[0]?.index} ${Math.floor(second.value / REFRESH_S)}`).value;
   const settings = useAsked("/v1/cluster/settings", events.value).value;
   const [sizes, setSizes] = useState({});
   if (!page || !settings) return null;
@@ -131,15 +168,15 @@ export function Volumes() {
   const byNode = [...Map.groupBy(page.items.filter(isUp), (one) => one.node_id)];
   const repository = settings.volume_repository;
   const shown = merged(page.items).filter((one) => matches(filter.value, one.name, one.node_name, ...one.jobs));
-  return html`<${Operations} />
+  return html`<${Failovers} volumes=${merged(page.items)} /><${Operations} />
     ${byNode.map(([node, own]) => html`<${Measure} key=${node} node=${node} copies=${own.map((one) => one.engine_name).join()} onSizes=${setSizes} />`)}
     <${Panel} title="Volumes" id="volumes" note=${repository ? `backed up to ${repository}` : "not backed up"} actions=${html`<${Command} text=${repository ? "cube volume ls" : "cube cluster settings volume_repository=ADDRESS"} />`}>
-    ${shown.length ? html`<div class="wide"><table class="stack"><thead><tr><th>Volume</th><th>Node</th><th>Used by</th><th>Size</th><th>Backup</th><th>If the node is lost</th><th><span class="unseen">Actions</span></th></tr></thead>
+    ${shown.length ? html`<div class="wide"><table class="stack"><thead><tr><th>Volume</th><th>Node</th><th>Used by</th><th>Size</th><th>Standby</th><th>Backup</th><th>If the node is lost</th><th><span class="unseen">Actions</span></th></tr></thead>
       <tbody>${shown.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td>
         <td>${one.lost ? html`<${State} look="bad" word="lost with ${one.node_name}" />` : html`<${NodeLink} name=${one.node_name} /> ${!isUp(one) && html`<${State} look="bad" word="not ready" />`}`}</td>
         <td class="spare"><span class="addresses">${one.jobs.map((job) => html`<a href=${href(`jobs/${job}`)}>${job}</a>`)}</span></td>
         <td>${sizeOf(one) == null ? html`<span class="soft">–</span>` : size(sizeOf(one))}</td>
-        <td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
+        <td class="whole"><${Standby} volume=${one} /></td><td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
     : html`<p class="empty">${filter.value ? `No volume matches “${filter.value}”.` : "No task has a volume."}</p>`}
     ${page.next && html`<p class="empty">These are the first volumes by name. The command lists all.</p>`}<//>`;
 }

@@ -13,7 +13,7 @@ const reason = (item) => item.kept.replaceAll("`", "");
 const belongings = (name) => api.get(`/v1/jobs/${name}/belongings?consistent=1`);
 
 const List = ({ title, items }) => items.length > 0 && html`<section aria-label=${title}><b>${title}</b><ul class="small">
-  ${items.map((item) => html`<li>${label(item)}${item.kept && html`<span class="soft">: ${reason(item)}</span>`}</li>`)}</ul></section>`;
+  ${items.map((item) => html`<li>${label(item)}${(item.kept || item.note) && html`<span class="soft">: ${reason(item) || item.note}</span>`}</li>`)}</ul></section>`;
 
 // Return why the volume stays, or "" once it is gone. `budget.tries` is shared by all volumes.
 async function deleteVolume(name, item, budget) {

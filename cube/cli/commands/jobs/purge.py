@@ -50,7 +50,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
     doomed = [item for item in found.items if not item.kept]
     kept = [item for item in found.items if item.kept]
     if job is not None or doomed:
-        lines = [f"  {item.label}" for item in doomed]
+        lines = [f"  {item.label}{item.note and f': {item.note}'}" for item in doomed]
         if job is not None:
             running = plural(sum(group.running for group in job.groups.values()), "running task")
             lines.insert(0, f"  job {name} with its {running}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cube.cli.backup_time import restore_hints
+from cube.cli.backup_time import diverged_warnings, restore_hints
 from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
@@ -260,7 +260,8 @@ def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
         return []  # older releases keep no such records
     used = {one.name for one in client.volumes() if one.node_id == node.id}
     names = sorted({one.name for one in retired if one.node_id == node.id} - used)
-    kept = [one.reference for one in set_aside if one.node_name == node.name and not one.expires_at]
+    copies = [one for one in set_aside if one.node_name == node.name and not one.expires_at]
+    kept = [one.reference for one in copies]
     lines = []
     if names:
         lines.append(f"this gives up data that no job uses: {listed(names, VOLUMES_NAMED_MAX)}")
@@ -269,7 +270,7 @@ def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
         lines.append(f"to keep it, start {node.name} instead of removing it, and run: {move}")
     if kept:
         lines.append(f"this gives up data that was set aside: {listed(kept, VOLUMES_NAMED_MAX)}")
-    return lines
+    return lines + diverged_warnings(copies)
 
 
 for item in (

@@ -1,0 +1,149 @@
+"""Handlers that plan, start and acknowledge failovers to a volume's standby."""
+
+from __future__ import annotations
+
+from cube.api.bodies import read_empty_body
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers.storage import plans
+from cube.api.handlers.storage.lookup import find_volume
+from cube.api.handlers.storage.operations import new_operation_id, start_operation
+from cube.api.render_volumes import failover_view, whole_second
+from cube.model.cluster import ClusterState
+from cube.model.failovers import is_gone, leases_of_set, usable_copy
+from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
+from cube.model.storage.standbys import AcknowledgeFailover, StandbyCopy
+from cube.model.units import format_time, listed
+from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
+from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name
+from cube.model.volume_sets import VolumeSet
+
+
+async def plan_failover(call: Call) -> Reply[FailoverPlan]:
+    """Show which writes a failover to a volume's standby would give up. Nothing is changed."""
+    return call.json(_plan(call.state, new_operation_id(call), call.path("volume"))[1])
+
+
+async def fail_over_volume(call: Call) -> Reply[OperationView]:
+    """Start a failover to a volume's standby, which gives up the writes made after its last copy.
+
+    The volume's node must be down or removed. Its data is set aside, not deleted.
+    """
+    data = await read_empty_body(call)
+
+    async def make_request(id_: str) -> StartVolumeOperation:
+        return _plan(call.state, id_, call.path("volume"))[0]
+
+    return await start_operation(call, data, make_request)
+
+
+def _plan(
+    state: ClusterState, id_: str, reference: str
+) -> tuple[StartVolumeOperation, FailoverPlan]:
+    """Return the command that starts a failover, and its effect. Raise Problem if it must fail."""
+    data, volume_set = find_volume(state, reference)
+    copy = _copy_to_use(state, data, volume_set, reference)
+    request = StartVolumeOperation(
+        id=id_,
+        kind=OperationKind.FAILOVER,
+        names=volume_set.named_volumes,
+        source=data.node_id,
+        target=copy.node_id,
+    )
+    plans.check_start(state, request)
+    return request, FailoverPlan(
+        volumes=request.names,
+        source=node_name(state, data.node_id, data.name),
+        source_id=data.node_id,
+        source_status=plans.status_of(state.nodes.get(data.node_id)),
+        target=state.name_of_node(copy.node_id),
+        good_until=whole_second(copy.at_ms),
+        tasks=plans.service_tasks(state, volume_set),
+        consequences=_consequences(state, volume_set, copy),
+    )
+
+
+def _copy_to_use(
+    state: ClusterState, data: VolumeData, volume_set: VolumeSet, reference: str
+) -> StandbyCopy:
+    """Return the copy to fail over to. Raise Problem if there is none, or no need for it."""
+    home = node_name(state, data.node_id, data.name)
+    standby = state.storage.standby_of(data.node_id, data.name)
+    if not is_gone(state, data.node_id):
+        node = state.nodes[data.node_id]
+        target = "NODE" if standby is None else state.name_of_node(standby.target)
+        hint = f"cube volume move {reference} {target}    (loses nothing)"
+        detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
+        if not node.accepts_tasks:
+            hint += f"\ncube node show {home}    (a failover is possible once it is down)"
+        raise Problem("refused", detail, hint=hint)
+    other = f"bring {home} back    (loses nothing)"
+    if state.settings.volumes.repository:
+        other += f"\ncube volume restore {reference}    (uses a backup)"
+    if standby is None:
+        raise Problem("refused", "it has no standby", hint=other)
+    copy = usable_copy(state, volume_set)
+    if copy is None:
+        target = state.name_of_node(standby.target)
+        raise Problem("refused", f"its standby on {target} has no complete copy yet", hint=other)
+    if is_gone(state, copy.node_id):
+        holder = state.name_of_node(copy.node_id)
+        hint = f"bring {holder} back, and try again\n{other}"
+        raise Problem("refused", f"its standby's copy is on {holder}, which is down too", hint=hint)
+    return copy
+
+
+def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy) -> tuple[str, ...]:
+    name = volume_set.named_volumes[0]
+    home, target = node_name(state, volume_set.node_id, name), state.nodes[copy.node_id]
+    lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
+    if volume_set.node_id in state.nodes:
+        lines.append(f"if you wait and {home} comes back, nothing is lost")
+        lines.append(f"the data on {home} is set aside, not deleted")
+    backup = state.storage.data_of(volume_set.node_id, name).backup
+    if backup is not None and backup.at_ms > copy.at_ms:
+        newer = format_time(backup.at_ms)
+        lines.append(f"warning: its backup of {newer} is newer; cube volume restore {name} uses it")
+    tasks, unleased = (
+        plans.service_tasks(state, volume_set),
+        leases_of_set(state, volume_set).unleased,
+    )
+    if volume_set.node_id not in state.nodes:  # its tasks are no longer recorded
+        unleased = listed(tasks, NAMES_SHOWN_MAX)
+    if unleased:
+        lines.append(
+            f"warning: {unleased} may still be running on {home} and "
+            "accepting writes, because no lease stops it; turn that host off if you can"
+        )
+    lines += [f"warning: {one}" for one in plans.bind_mount_warnings(state, volume_set, target)]
+    if tasks:
+        lines.append(f"{listed(tasks, NAMES_SHOWN_MAX)} will restart on {target.name}")
+    return tuple(lines)
+
+
+async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
+    """Acknowledge the loss of a volume's failovers, which ends their warnings.
+
+    No data is deleted. Until then, the volume does not fail over automatically again.
+    """
+    data = await read_empty_body(call)
+    await call.catch_up()
+    # The volume itself may have been removed since.
+    name, _, node = call.path("volume").partition("@")
+    found = [
+        one
+        for one in call.state.storage.failovers
+        if name in one.names
+        and node in ("", one.source, one.source_name, one.target, one.target_name)
+    ]
+    if not found:
+        _ = find_volume(call.state, call.path("volume"))
+        hint = f"cube volume history {name}"
+        raise Problem("not_found", f"volume {name} has not failed over", hint=hint)
+    unseen = [one.id for one in found if not one.is_acknowledged]
+    for id_ in unseen[:-1]:  # the request's key can identify only one command
+        _ = await call.api.cluster.propose(AcknowledgeFailover(id_), actor=call.actor)
+    ids = unseen or [found[-1].id]
+    _ = await call.propose(AcknowledgeFailover(ids[-1]), data)
+    views = (failover_view(one) for one in call.state.storage.failovers if one.id in ids)
+    return call.json(Acknowledged(items=tuple(views)))

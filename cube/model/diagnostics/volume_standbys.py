@@ -1,0 +1,162 @@
+"""Judge the standbys of volumes, and describe standbys and failovers for users.
+
+The command line, the dashboard and notifications all show these texts, so that their times agree.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
+from cube.model.failovers import is_gone, usable_copy
+from cube.model.ids import NodeId
+from cube.model.job import VolumeOptions
+from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
+from cube.model.units import format_duration, format_time
+from cube.model.volume_claims import node_name, volume_reference
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, standby_limit
+
+
+class StandbyStatus(enum.StrEnum):
+    OK = "ok"
+    STARTING = "starting"  # the first copy is being made
+    NO_NODE = "no_node"
+    NO_COPY = "no_copy"  # the first copy is overdue
+    FAILING = "failing"
+    LATE = "late"  # it has missed too many rounds, or is too old for an automatic failover
+
+
+class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume set that has a standby, or should have one. `home` is the name of its node."""
+
+    volume_set: VolumeSet
+    options: VolumeOptions
+    standby: Standby | None
+    copy: StandbyCopy | None  # None unless it has every volume of the set
+    status: StandbyStatus
+    home: str
+    is_home_gone: bool
+
+    @property
+    def is_troubled(self) -> bool:
+        return self.status not in (StandbyStatus.OK, StandbyStatus.STARTING)
+
+    def reference(self, state: ClusterState) -> str:
+        """Return the argument that names this set in a command."""
+        return volume_reference(state, self.volume_set.node_id, self.volume_set.named_volumes[0])
+
+
+def watched_sets(state: ClusterState, now_ms: int) -> list[WatchedSet]:
+    """Return the volume sets that have a standby or should have one, sorted by node id and name."""
+    asked = (one.standby_ms for job in state.jobs.values() for one in job.spec.volumes.values())
+    if not (state.storage.standbys or state.settings.volumes.standby_ms or any(asked)):
+        return []
+    nodes = {record.node_id for of_job in state.volumes.values() for record in of_job.values()}
+    sets = (found for node_id in sorted(nodes) for found in sets_on(state, node_id))
+    return [one for found in sets if (one := watched_set(state, found, now_ms)) is not None]
+
+
+def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> WatchedSet | None:
+    """Return the status of the set's standby, or None if it has none and needs none."""
+    if not volume_set.named_volumes:
+        return None
+    node_id, name = volume_set.node_id, volume_set.named_volumes[0]
+    standby, options = state.storage.standby_of(node_id, name), options_of_set(state, volume_set)
+    is_used = not all(job.deleted for job in jobs_of_set(state, volume_set))
+    if standby is None and not (options.standby_ms and is_used and node_id in state.nodes):
+        return None
+    copy = usable_copy(state, volume_set)
+    return WatchedSet(
+        copy=copy,
+        volume_set=volume_set,
+        options=options,
+        standby=standby,
+        status=_status(state, standby, copy, options, now_ms),
+        home=node_name(state, node_id, name),
+        is_home_gone=is_gone(state, node_id),
+    )
+
+
+def _status(
+    state: ClusterState,
+    standby: Standby | None,
+    copy: StandbyCopy | None,
+    options: VolumeOptions,
+    now_ms: int,
+) -> StandbyStatus:
+    if standby is None:
+        return StandbyStatus.NO_NODE
+    if standby.failure is not None or is_gone(state, standby.target):
+        return StandbyStatus.FAILING
+    if not options.standby_ms:  # it is about to end, or is kept because its home is gone
+        return StandbyStatus.OK
+    late_ms = MISSED_ROUNDS_MAX * options.standby_ms
+    if copy is None:
+        is_overdue = now_ms - standby.assigned_at_ms > late_ms
+        return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
+    is_late = now_ms - copy.at_ms > min(late_ms, options.max_loss_ms or late_ms)
+    return StandbyStatus.LATE if is_late else StandbyStatus.OK
+
+
+def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    """Return why the standby is not up to date and what to do, or "" if nothing is wrong."""
+    standby, copy, options = watched.standby, watched.copy, watched.options
+    if not watched.is_troubled:
+        return ""
+    if watched.is_home_gone:
+        return f"{watched.home} is down, so no copy can be made"
+    if standby is None and (limit := standby_limit(state, watched.volume_set)):
+        return f'{limit}, which is the limit; set standby = "off" for some volumes'
+    if standby is None:
+        return (
+            f"no host other than that of {watched.home} can run its tasks; add a node or make room "
+            'on one, or set standby = "off" for the volume'
+        )
+    target = state.name_of_node(standby.target)
+    if is_gone(state, standby.target):
+        cause, hint = f"{target} is down", f"see cube node show {target}"
+    elif standby.failure is not None:
+        cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
+    else:
+        cause = f"{target} has not finished a round in time"
+        hint = "see cube volume ls for its size, and choose a longer standby interval"
+    if copy is None:
+        return f"{cause}; there is no copy yet; {hint}"
+    last = f"its copy is good until {format_time(copy.at_ms)}"
+    if 0 < options.max_loss_ms < now_ms - copy.at_ms:
+        limit = format_duration(options.max_loss_ms)
+        last += f", which is too old for an automatic failover (max_loss is {limit})"
+    return f"{cause}; {last}; {hint}"
+
+
+def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failover]:
+    """Return the failovers of the volume that is now on this node, oldest first."""
+    volume = name, state.storage.data_of(node_id, name).series
+    failovers = state.storage.failovers
+    return [one for one in failovers if volume in zip(one.names, one.series, strict=False)]
+
+
+def describe_loss(failover: Failover) -> str:
+    """Describe the writes that a failover gave up, and where they may still be."""
+    source, since = failover.source_name, format_time(failover.good_until_ms)
+    contact = f"last contact by {format_time(failover.last_seen_ms)}"
+    if failover.stopped_by_ms:
+        span = f"those up to and including {format_time(failover.stopped_by_ms)} may be lost"
+    else:
+        span = (
+            "no lease is known to have stopped the old tasks, so they may have written for longer"
+        )
+    return f"writes after {since} were abandoned; {span} ({contact}); {source} may still have them"
+
+
+def describe_failover(failover: Failover) -> str:
+    """Describe a finished failover and its loss in one line."""
+    how = " automatically" if failover.is_automatic else ""
+    return (
+        f"{volumes_named(failover.names)} failed over{how} from {failover.source_name} to "
+        f"{failover.target_name}: {describe_loss(failover)}"
+    )

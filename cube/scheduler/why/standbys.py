@@ -1,0 +1,116 @@
+"""Explain what a standby offers when its volume's node is gone, for `cube why` and `cube status`."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_failures import volumes_named
+from cube.model.diagnostics.volume_standbys import (
+    WatchedSet,
+    describe_failover,
+    describe_problem,
+    watched_sets,
+)
+from cube.model.failovers import is_gone
+from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.units import format_duration, format_time
+from cube.model.volume_claims import WARNINGS_MAX
+from cube.scheduler.failovers import Blocker, failover_outlook
+
+_BLOCKERS = {
+    Blocker.IN_PROGRESS: "a failover has already begun",
+    Blocker.NO_MAX_LOSS: "max_loss is not set",
+    Blocker.NO_COPY: "the standby has no complete copy",
+    Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
+    Blocker.NOT_NEEDED: "no task needs the volume",
+    Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
+    Blocker.UNACKNOWLEDGED: "an earlier failover is not acknowledged (cube volume ack {name})",
+    Blocker.TOO_OLD: "the copy is more than max_loss ({max_loss}) behind",
+    Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
+    Blocker.TARGET_UNFIT: "the standby's node cannot run the tasks: {detail}",
+    Blocker.NODE_UP: "the node is not down",
+    Blocker.REFUSED: "{detail}",
+}
+
+
+def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    """Say how good the copy is, and whether Cube will fail over by itself.
+
+    Return "" unless the set's node is gone and there is a copy.
+    """
+    copy, home = watched.copy, watched.home
+    if copy is None or not watched.is_home_gone:
+        return ""
+    holder = state.name_of_node(copy.node_id)
+    parts = [f"{holder} has a copy that is good until {format_time(copy.at_ms)}"]
+    if is_gone(state, copy.node_id):
+        parts[0] += f", but {holder} is down too"
+    if watched.volume_set.node_id in state.nodes:
+        parts.append(f"if {home} comes back first, nothing is lost")
+    else:
+        parts.append(f"if the host of {home} joins again, cube volume recover loses nothing")
+    operation = running_failover(state, watched)
+    if operation is None:
+        parts.append(_describe_automatic(state, watched, now_ms))
+    elif operation.step is OperationStep.COPYING:
+        parts.append(f"a failover has begun, and waits until the tasks on {home} have stopped")
+    else:
+        parts.append(f"a failover to {holder} is finishing")
+    return "; ".join(parts)
+
+
+def running_failover(state: ClusterState, watched: WatchedSet) -> VolumeOperation | None:
+    return None if watched.standby is None else state.storage.failover_of(watched.standby)
+
+
+def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    outlook = failover_outlook(state, watched.volume_set, now_ms)
+    if outlook.blocker is None:
+        return f"Cube fails over by itself at about {format_time(outlook.at_ms)}"
+    why = _BLOCKERS[outlook.blocker].format(
+        detail=outlook.detail,
+        max_loss=format_duration(watched.options.max_loss_ms),
+        name=watched.volume_set.names[0],
+    )
+    return f"Cube does not fail over by itself, because {why}"
+
+
+def is_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -> bool:
+    """Return True if the set would fail over by itself if its node were lost now."""
+    blocker = failover_outlook(state, watched.volume_set, now_ms).blocker
+    return blocker in (None, Blocker.NODE_UP)
+
+
+def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
+    """Return the command to run next, with its effect, for a set whose node is gone."""
+    assert watched.copy is not None
+    reference = watched.reference(state)
+    if running_failover(state, watched) is not None:
+        return f"cube volume history {reference}    shows the failover's progress"
+    since = format_time(watched.copy.at_ms)
+    return f"cube volume failover {reference}    gives up all writes after {since}"
+
+
+def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
+    """Return a bounded number of warnings about failovers and standbys, most urgent first."""
+    waiting, troubled = [], []
+    for one in watched_sets(state, now_ms):
+        names = one.volume_set.named_volumes
+        if outlook := describe_outlook(state, one, now_ms):
+            waiting.append((one, outlook))
+        elif problem := describe_problem(state, one, now_ms):
+            troubled.append(f"the standby of {volumes_named(names)} is not up to date: {problem}")
+    warnings = [
+        f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, is "
+        f"{'down' if one.volume_set.node_id in state.nodes else 'removed'}; {outlook}; "
+        f"next: {failover_hint(state, one).replace('    ', ', which ')}"
+        for one, outlook in waiting[:WARNINGS_MAX]
+    ]
+    unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
+    warnings += [
+        f"{describe_failover(one)}; to dismiss this: cube volume ack {one.names[0]}"
+        for one in unseen[:WARNINGS_MAX]
+    ]
+    warnings += troubled[:WARNINGS_MAX]
+    if more := len(waiting) + len(unseen) + len(troubled) - len(warnings):
+        warnings.append(f"{more} more standbys or failovers need attention; see cube volume ls")
+    return warnings

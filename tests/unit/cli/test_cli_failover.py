@@ -1,0 +1,313 @@
+"""Tests for what users are told about standbys and failovers, through the real API and commands."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import json
+from collections.abc import AsyncIterator
+
+import msgspec
+import pytest
+
+from cube.api.attention import findings
+from cube.api.security.app_scope import view_for
+from cube.api.slots import SlotsOfJobs
+from cube.cli.exits import USAGE
+from cube.model import commands as c
+from cube.model.findings import Finding, FindingCode, describe
+from cube.model.job import VolumeOptions
+from cube.model.lifecycle import NodeStatus
+from cube.model.security.apps import App
+from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
+from cube.model.units import format_time
+from cube.model.volume_claims import claims_of
+from cube.ports.volumes import VolumeSnapshot
+from cube.scheduler.failovers import Blocker
+from cube.scheduler.why import standbys
+from cube.scheduler.why.explain import explain
+from cube.scheduler.why.standbys import standby_warnings
+from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.served import Served, served
+from tests.support.builders import TERM, Machine, World, job_spec
+from tests.support.command_line import cube
+from tests.support.volume_operations import (
+    advance,
+    assign_standby,
+    finish_failover,
+    node_id,
+    record_round,
+    start,
+)
+
+
+def shop(*, standby_ms: int = 60_000, max_loss_ms: int = 0) -> World:
+    """Return a cluster whose volume `data` is on n2, and has no standby yet."""
+    world = World()
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+    spec = job_spec("shop", db=db | ({"on_partition": "stop"} if max_loss_ms else {}))
+    options = VolumeOptions(standby_ms=standby_ms, max_loss_ms=max_loss_ms)
+    world.running(msgspec.structs.replace(spec, volumes={"data": options}), "n2")
+    return world
+
+
+def copy_to_n1(world: Machine) -> str:
+    """Make a copy just before the end of a second, and return that second as users see it."""
+    id_ = assign_standby(world, "n2", "n1").id
+    world.now_ms += 999 - world.now_ms % 1000
+    moment = datetime.datetime.fromtimestamp(world.now_ms / 1000, datetime.UTC)
+    record_round(world, id_)
+    return moment.strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def mark(world: Machine, node: str, status: NodeStatus = NodeStatus.DOWN) -> None:
+    world.do(c.SetNodeStatus(TERM, node_id(world, node), status))
+
+
+def finding(world: Machine, code: FindingCode) -> Finding | None:
+    found = findings(world.state, world.now_ms, {}, SlotsOfJobs(), lambda *_: [])
+    return next((one for one in found if one.code is code), None)
+
+
+def warning(world: Machine, later_ms: int = 0) -> str:
+    return "\n".join(standby_warnings(world.state, world.now_ms + later_ms))
+
+
+def fail_over(world: Machine) -> None:
+    mark(world, "n2")
+    start(world, "failover", "n2", "n1")
+    finish_failover(world)
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Served]:
+    async with served(shop()) as api:
+        api.shared.volumes = FakeLocalVolumes()
+        yield api
+
+
+def test_time_is_rounded_down_and_names_its_zone() -> None:
+    assert format_time(1_769_868_137_999) == "2026-01-31 14:02:17 UTC"
+
+
+def test_every_blocker_has_a_text() -> None:
+    assert set(standbys._BLOCKERS) == set(Blocker)
+
+
+def test_status_names_the_cause_of_each_standby_problem() -> None:
+    world = shop()
+    assert "no host other than that of n2 can run its tasks" in warning(world)
+    id_ = assign_standby(world, "n2", "n1").id
+    assert warning(world, 180_000) == ""
+    assert "there is no copy yet" in warning(world, 180_001)
+    record_round(world, id_)
+    assert warning(world, 170_000) == ""
+    assert finding(world, FindingCode.STANDBY_BEHIND) is None
+    assert "n1 has not finished a round in time" in warning(world, 180_000)
+    record_round(world, id_, VolumeFailure(FailureCode.FREEZE_TOO_LONG, "30000"))
+    behind = finding(world, FindingCode.STANDBY_BEHIND)
+    assert behind is not None
+    for words in ("more than 30s", "raise the volume's pause_max", "longer standby", "reflinks"):
+        assert words in warning(world) and words in behind.detail
+    record_round(world, id_)
+    mark(world, "n1")
+    assert "n1 is down" in warning(world)
+
+
+def test_status_warns_when_the_copy_is_too_old_for_an_automatic_failover() -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    assert warning(world, 80_000) == ""
+    assert "too old for an automatic failover (max_loss is 1m30s)" in warning(world, 90_000)
+
+
+@pytest.mark.parametrize(
+    ("max_loss_ms", "down_after_ms", "outlook"),
+    [
+        (0, 0, "does not fail over by itself, because max_loss is not set"),
+        (90_000, 0, "Cube fails over by itself at about"),
+        (90_000, 200_000, "because the copy is more than max_loss (1m30s) behind"),
+    ],
+)
+async def test_every_view_of_a_lost_node_names_the_same_second(
+    max_loss_ms: int, down_after_ms: int, outlook: str
+) -> None:
+    world = shop(max_loss_ms=max_loss_ms)
+    second = copy_to_n1(world)
+    world.now_ms += down_after_ms
+    mark(world, "n2")
+    possible = finding(world, FindingCode.FAILOVER_POSSIBLE)
+    assert possible is not None
+    why = " ".join(
+        line for one in explain(world.state, world.now_ms, "shop") for line in one.suggestions
+    )
+    async with served(world) as api:
+        listed = (await cube(api, "volume ls")).err
+    for text in (warning(world), why, repr(describe(possible)), listed):
+        assert f"good until {second}" in text
+        assert "if n2 comes back first, nothing is lost" in text
+        assert "cube volume failover data" in text
+        assert outlook in text
+
+
+@pytest.mark.parametrize(
+    ("max_loss_ms", "who"), [(0, "Cube asks first"), (90_000, "fails over by itself")]
+)
+async def test_list_shows_the_standby_and_who_starts_a_failover(max_loss_ms: int, who: str) -> None:
+    world = shop(max_loss_ms=max_loss_ms)
+    second = copy_to_n1(world)
+    async with served(world) as api:
+        table = (await cube(api, "volume ls")).out
+        (item,) = json.loads((await cube(api, "volume ls -o json")).out)["items"]
+    assert "n1, " in table and who in table
+    assert item["loss"] == "since_standby"
+    assert item["standby"]["good_until"] == second.replace(" UTC", ".000Z").replace(" ", "T")
+
+
+async def test_failover_is_refused_with_the_reason(api: Served) -> None:
+    world = api.world
+
+    async def refusal() -> str:
+        index = world.state.index
+        done = await cube(api, "volume failover data --yes")
+        assert done.code != 0 and world.state.index == index
+        return done.err
+
+    assert "cube volume move data NODE" in await refusal()
+    mark(world, "n2")
+    assert "it has no standby" in await refusal()
+    mark(world, "n2", NodeStatus.READY)
+    id_ = assign_standby(world, "n2", "n1").id
+    mark(world, "n2")
+    assert "has no complete copy yet" in await refusal()
+    mark(world, "n2", NodeStatus.READY)
+    record_round(world, id_)
+    mark(world, "n2")
+    mark(world, "n1")
+    assert "n1, which is down too" in await refusal()
+
+
+async def test_failover_states_the_loss_and_is_shown_until_acknowledged(api: Served) -> None:
+    world = api.world
+    second = copy_to_n1(world)
+    mark(world, "n2")
+    asked = await cube(api, "volume failover data")
+    assert asked.code == USAGE and not world.state.storage.operations
+    assert f"all writes after {second} are abandoned" in asked.err
+    assert "shop.db.0 may still be running on n2" in asked.err
+
+    command = asyncio.create_task(cube(api, "volume failover data --yes"))
+    async with asyncio.timeout(60):
+        await world.changed(world.state.index)
+    finish_failover(world)
+    (task,) = world.assign("shop", "db", [0], "n1")
+    world.report(task, "running")
+    done = await command
+    assert done.code == 0, done.err
+
+    given_up = finding(world, FindingCode.FAILED_OVER)
+    assert given_up is not None
+    events = repr([one.events for one in world.published])
+    history = (await cube(api, "volume history data")).out
+    for text in (done.err, warning(world), given_up.detail, events, history):
+        assert f"writes after {second} were abandoned" in text
+        assert "n2 may still have them" in text
+    assert (await cube(api, "volume ack data")).code == 0
+    assert "abandoned" not in warning(world)
+    assert finding(world, FindingCode.FAILED_OVER) is None
+
+
+def test_failover_of_leased_tasks_names_the_last_second_that_may_be_lost() -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    world.now_ms += 60_000
+    fail_over(world)
+    (failover,) = world.state.storage.failovers
+    assert f"up to and including {format_time(failover.stopped_by_ms)}" in warning(world)
+    assert f"last contact by {format_time(failover.last_seen_ms)}" in warning(world)
+
+
+async def test_failover_that_is_acknowledged_at_once_is_still_announced(api: Served) -> None:
+    world = api.world
+    await cube(api, "notify add ops json://host")
+    copy_to_n1(world)
+    fail_over(world)
+    await cube(api, "volume ack data")
+    due = finding(world, FindingCode.FAILED_OVER)
+    assert due is not None
+    world.do(c.RecordFindings((due,), ()))
+    assert finding(world, FindingCode.FAILED_OVER) is None
+
+
+async def test_advice_about_backups_mentions_a_newer_standby(api: Served) -> None:
+    world = api.world
+    series = {"data": str(node_id(world, "n2"))}
+    backup = VolumeSnapshot(id="a" * 64, at_ms=world.now_ms, series=series)
+    api.shared.volumes = FakeLocalVolumes(backups=[backup])
+    copy_to_n1(world)
+    mark(world, "n2")
+    for line in ("volume restore data", "volume move data n1", "node rm n2"):
+        assert "cube volume failover data" in (await cube(api, line)).err, line
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    assert "the standby on n1 is newer" in (await cube(api, "volume restore data")).err
+    world.do(c.RemoveNode(node_id(world, "n2")))
+    for line in ("volume recover data --empty", "volume ls"):
+        assert "cube volume failover data" in (await cube(api, line)).err, line
+    assert "may still be running" in (await cube(api, "volume failover data --dry-run")).out
+
+
+async def test_commands_that_would_delete_diverged_data_say_so_and_ask(api: Served) -> None:
+    copy_to_n1(api.world)
+    fail_over(api.world)
+    asked = [await cube(api, "node rm n2")]
+    mark(api.world, "n2", NodeStatus.READY)
+    asked.append(await cube(api, "rm shop --purge"))
+    for done in asked:
+        assert done.code == USAGE and "the only copy of the writes" in done.err, done.err
+
+
+async def test_restore_as_opens_diverged_data_without_a_repository(api: Served) -> None:
+    world = api.world
+    copy_to_n1(world)
+    fail_over(world)
+    line = "volume restore data.cube-original --as old"
+    assert "node n2 is down" in (await cube(api, line)).err
+    mark(world, "n2", NodeStatus.READY)
+    assert "--node n2" in (await cube(api, f"{line} --node n1")).err
+    assert "--as NAME" in (await cube(api, "volume restore data.cube-original")).err
+    command = asyncio.create_task(cube(api, line))
+    async with asyncio.timeout(60):
+        await world.changed(world.state.index)
+    (operation,) = world.state.storage.active()
+    n2 = node_id(world, "n2")
+    assert claims_of(world.state, n2, "data") == (f"restore {operation.id}",)
+    advance(world, "done", operation.id)
+    assert (await command).code == 0
+    assert world.state.storage.data_of(n2, "old").must_exist
+    assert [one.reference for one in world.state.storage.set_aside] == ["data.cube-original"]
+
+
+async def test_copies_of_a_standby_are_not_listed_as_unused_and_cannot_be_removed(
+    api: Served,
+) -> None:
+    copy_to_n1(api.world)
+    name = f"data.cube-{api.world.state.storage.standbys[0].copy_ids[0]}"
+    api.local_tasks.volumes[name] = True
+    assert name not in (await cube(api, "volume ls")).out
+    done = await cube(api, f"volume rm {name} --node n1 --yes")
+    assert 'standby = "off"' in done.err and name in api.local_tasks.volumes
+
+
+def test_application_sees_only_the_standbys_and_failovers_of_its_own_volumes() -> None:
+    world = shop()
+    apps = {"own": App(owned=("job=shop",)), "other": App(owned=("job=blog",))}
+
+    def seen(app: str) -> tuple[int, int]:
+        storage = view_for(msgspec.structs.replace(world.state, apps=apps), app).storage
+        return len(storage.standbys), len(storage.failovers)
+
+    copy_to_n1(world)
+    assert (seen("own"), seen("other")) == ((1, 0), (0, 0))
+    fail_over(world)
+    assert (seen("own"), seen("other")) == ((0, 1), (0, 0))
