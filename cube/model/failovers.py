@@ -8,7 +8,8 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.leases import wait_ms
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.standbys import Failover, StandbyCopy
+from cube.model.storage.operations import SET_ASIDE_MAX, StartVolumeOperation
+from cube.model.storage.standbys import FAILOVERS_MAX, Failover, StandbyCopy
 from cube.model.volume_sets import VolumeSet, tasks_of_set
 
 
@@ -56,3 +57,22 @@ def unacknowledged_failover(state: ClusterState, volume_set: VolumeSet) -> Failo
         if not failover.is_acknowledged and not own.isdisjoint(volumes):
             return failover
     return None
+
+
+def failover_obstacle(
+    state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
+) -> str:
+    """Describe why the volume set cannot fail over to the target node, or return ""."""
+    if not is_gone(state, request.source):
+        return f"node {state.name_of_node(request.source)} is not down"
+    copy = usable_copy(state, volume_set)
+    if copy is None or copy.node_id != request.target:
+        target = state.name_of_node(request.target)
+        return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
+    if request.is_automatic and unacknowledged_failover(state, volume_set):
+        return "an earlier failover has not been acknowledged"
+    if len(state.storage.failovers) >= FAILOVERS_MAX:
+        return "too many earlier failovers have not been acknowledged"
+    if sum(one.replaced_by is request.kind for one in state.storage.set_aside) >= SET_ASIDE_MAX:
+        return f"earlier failovers have set aside {SET_ASIDE_MAX} volumes; remove some of them"
+    return ""

@@ -9,7 +9,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.diagnostics.volume_standbys import describe_loss
-from cube.model.failovers import is_gone, unacknowledged_failover, usable_copy
+from cube.model.failovers import failover_obstacle, is_gone, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
@@ -26,7 +26,6 @@ from cube.model.storage.operations import (
     ID_PATTERN,
     OWNER_ACTIVE_BACKUPS_MAX,
     OWNER_BACKUPS_MAX,
-    SET_ASIDE_MAX,
     STAGING_PREFIX,
     UNASSIGNED_MAX,
     AdvanceVolumeOperation,
@@ -42,7 +41,7 @@ from cube.model.storage.operations import (
     VolumeOperation,
     written_names,
 )
-from cube.model.storage.standbys import FAILOVERS_MAX, Failover
+from cube.model.storage.standbys import Failover
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
@@ -127,7 +126,7 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
     if request.as_name and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
     if request.kind is OperationKind.FAILOVER and (
-        problem := _failover_obstacle(state, request, volume_set)
+        problem := failover_obstacle(state, request, volume_set)
     ):
         return Rejected(RejectReason.REFUSED, problem)
     if problem := _conflict(state, request) or _obstacle(state, request, volume_set):
@@ -145,25 +144,6 @@ def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> Volum
     if (request.source, request.names[0], request.set_aside) not in known:
         return None
     return VolumeSet(node_id=request.source, names=request.names, slots=(), records=())
-
-
-def _failover_obstacle(
-    state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
-) -> str:
-    """Describe why the volume set cannot fail over to the target node, or return ""."""
-    if not is_gone(state, request.source):
-        return f"node {state.name_of_node(request.source)} is not down"
-    copy = usable_copy(state, volume_set)
-    if copy is None or copy.node_id != request.target:
-        target = state.name_of_node(request.target)
-        return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
-    if request.is_automatic and unacknowledged_failover(state, volume_set):
-        return "an earlier failover has not been acknowledged"
-    if len(state.storage.failovers) >= FAILOVERS_MAX:
-        return "too many earlier failovers have not been acknowledged"
-    if sum(one.replaced_by is request.kind for one in state.storage.set_aside) >= SET_ASIDE_MAX:
-        return f"earlier failovers have set aside {SET_ASIDE_MAX} volumes; remove some of them"
-    return ""
 
 
 def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
