@@ -148,7 +148,7 @@ def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
         ("move", "a", "b", ("data",), "", "must be handled together"),
         ("move", "b", "c", ("data",), "", "there is no volume"),
         ("move", "a", "z", ("data", "logs"), "", "there is no node"),
-        ("backup", "a", "b", ("data", "logs"), "", "runs on the node that has"),
+        ("backup", "a", "b", ("data", "logs"), "", "on the node that has"),
         ("backup", "a", "a", (), "", "at least one volume"),
         ("restore", "a", "a", ("data", "data"), "", "named twice"),
         ("restore", "a", "a", ("data",), "logs", "already has a volume logs"),
