@@ -28,6 +28,7 @@ from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.operation_loop import Runner, RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
+from cube.worker.frozen_tasks import when_thawed
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.restic import Restic
@@ -95,7 +96,9 @@ class NodeBackups:
             driver = outside.drivers["docker"]
             self._preparing.add(id_)
             try:
-                return await driver.execute(task.id, task.attempt, argv, timeout_ms)
+                return await when_thawed(
+                    partial(driver.execute, task.id, task.attempt, argv, timeout_ms)
+                )
             finally:
                 self._preparing.discard(id_)
 

@@ -187,6 +187,12 @@ class States(Protocol):
         ...
 
 
+async def until(states: States, is_true: Callable[[ClusterState], bool]) -> None:
+    """Wait until the condition holds for this node's state."""
+    while not is_true(states.state):
+        await states.changed(states.state.index)
+
+
 class StateFeed:
     """The local replica, which the log's thread updates and any thread may read.
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, NodeId
+from cube.model.launch import LaunchCopy
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX
@@ -182,3 +183,24 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
         for volume_set in sets_on(state, task.node_id)
         if not names.isdisjoint(volume_set.names)
     )
+
+
+def launch_copies(
+    state: ClusterState, node_id: NodeId, names: Iterable[str]
+) -> dict[str, LaunchCopy]:
+    """Return the Docker volumes to mount for those of the volumes that a driver must not create.
+
+    A volume whose standby has data is one of them, because the next round would replace that data
+    with whatever the task writes to a new, empty volume.
+    """
+    copies = {}
+    for name in names:
+        data, standby = (
+            state.storage.data_of(node_id, name),
+            state.storage.standby_of(node_id, name),
+        )
+        copy = None if standby is None else standby.copy
+        is_copied = copy is not None and copy.size_bytes > 0 and name in copy.names
+        if data.copy_id or is_copied:
+            copies[name] = LaunchCopy(data.engine_name, data.must_exist or is_copied)
+    return copies

@@ -34,6 +34,7 @@ from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
 
 POLL_S = 2.0  # how often a waiting standby rereads its options, or retries an empty round
 IMAGE_POLL_S = 5.0
+COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
 PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
 
@@ -149,6 +150,7 @@ class StandbyLoop:
     async def _keep_fresh(self, id_: str, pace: _Pace) -> None:
         async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
             group.create_task(self._keep_images(id_))
+            group.create_task(self._watch_copy(id_, pace))
             transfer: StandbyTransfer | None = None
 
             def connect(standby: Standby) -> StandbyTransfer:
@@ -249,6 +251,20 @@ class StandbyLoop:
             _log.debug("standby_round_unrecorded id=%s cause=%s", record.id, error)
             return None
         return record.round if isinstance(proposed.outcome, Done) else None
+
+    async def _watch_copy(self, id_: str, pace: _Pace) -> None:
+        """Bring the next round forward if somebody has deleted the good copy."""
+        while True:
+            await asyncio.sleep(COPY_POLL_S)
+            standby = self._states.state.storage.standby(id_)
+            if standby is None or standby.failure is not None or not standby.has_own_copy:
+                continue
+            assert standby.copy is not None
+            needed = {engine_name(name, standby.copy.copy_id) for name in standby.names}
+            with contextlib.suppress(VolumeFailed):
+                if missing := needed.difference(await self._disk().names()):
+                    _log.warning("standby_copy_missing names=%s", ",".join(sorted(missing)))
+                    pace.ended_ms = None
 
     async def _keep_images(self, id_: str) -> None:
         """Pull the images of the set's tasks, so that a failover does not have to wait for them."""

@@ -88,7 +88,7 @@ async def run_check(probe: Probe, driver: Driver, prober: Prober) -> ProbeResult
 async def reconsider(
     probe: Probe, failed: ProbeResult, driver: Driver, prober: Prober
 ) -> ProbeResult:
-    """Re-evaluate a failed health check, since a backup may have frozen the task.
+    """Re-evaluate a failed health check, since a backup or a standby may have frozen the task.
 
     If the task is frozen, the result counts as neither success nor failure. Otherwise the check is
     repeated once, because a freeze may have just ended.
@@ -97,7 +97,7 @@ async def reconsider(
         failed = await run_check(probe, driver, prober)
         if failed.is_healthy is not False or not await _is_paused(probe, driver):
             return failed
-    return ProbeResult(failed.token, None, "the task is frozen for a backup")
+    return ProbeResult(failed.token, None, "the task is frozen while its volumes are copied")
 
 
 async def _is_paused(probe: Probe, driver: Driver) -> bool:

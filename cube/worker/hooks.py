@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
@@ -18,6 +19,7 @@ from cube.ports.hooks import HookRunner
 from cube.worker.checks import MESSAGE_CHARS_MAX
 from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe, Stop
+from cube.worker.frozen_tasks import when_thawed
 
 _log = logging.getLogger(__name__)
 
@@ -73,8 +75,9 @@ async def _run(
         left_ms = deadline_ms - clock.monotonic_ms()
         if left_ms <= 0:
             return too_slow
+        run_hook = partial(driver.run_hook, target.task_id, target.attempt, hook, left_ms)
         try:
-            result = await driver.run_hook(target.task_id, target.attempt, hook, left_ms)
+            result = await when_thawed(run_hook)
         except DriverFailed as failure:
             return f"hook {number} could not run: {failure.message}"
         if result.exit_code is None:

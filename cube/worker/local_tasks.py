@@ -26,6 +26,7 @@ from cube.ports.task_sockets import Endpoint, TaskSockets
 from cube.ports.volumes import VolumeStore
 from cube.worker.attachments import Attachments
 from cube.worker.checks import CheckAnswers
+from cube.worker.frozen_tasks import when_thawed
 from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
@@ -176,7 +177,8 @@ class DriverTasks:
 
     async def _open_session(self, task: Task, order: ExecOrder) -> Session:
         if not order.attach:
-            return await self._driver(task).open_exec(task.id, task.attempt, order)
+            driver = self._driver(task)
+            return await when_thawed(lambda: driver.open_exec(task.id, task.attempt, order))
         assert self.attachments is not None
         return await self.attachments.open(self._driver(task), task, order)
 

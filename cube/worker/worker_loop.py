@@ -19,13 +19,13 @@ from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
-from cube.model.launch import LaunchCopy, Observation, lease_expired
+from cube.model.launch import Observation, lease_expired
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_sets import may_freeze
+from cube.model.volume_sets import launch_copies, may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
@@ -586,11 +586,7 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     uses, digest = state.uses_of(task), state.digest_for(task)
     group = state.group_of(task)
     names = () if group is None else volumes_of(group)
-    copies = {
-        data.name: LaunchCopy(data.engine_name, data.must_exist)
-        for data in (state.storage.data_of(task.node_id, name) for name in names)
-        if data.copy_id
-    }
+    copies = launch_copies(state, task.node_id, names)
     return i.AssignedTask(task, group, job_type, uses, digest, copies)
 
 

@@ -1,7 +1,12 @@
-"""Measure how long moves and backups interrupt a task, on three simulated hosts. Requires root.
+"""Measure how long moves, backups and standbys interrupt a task, on simulated hosts. Requires root.
 
 The task keeps changing one page of its large file, so the last pass always has to read all of it.
 All times come from the engines' events. `added_s` is a move's downtime minus that of `cube restart`.
+
+The standby part runs PostgreSQL under pgbench, alternately without rounds and with `standby = "10s"`.
+Its lag is the age of the good copy, whose time is rounded down to the second. The standby's host
+competes with the database for the processors, so the cost in commit rate is an upper bound.
+
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
@@ -22,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from benches import _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
@@ -124,22 +130,23 @@ class Bench:
             self.cluster.cube("secret", "set", name, str(file))
         self.cluster.cube("cluster", "settings", f"volume_repository={address}")
 
-    def mount_xfs(self, host: int, size_mb: int) -> bool:
-        """Put an engine's volumes on XFS. Return False if this machine does not support that.
 
-        Stopping the engine unmounts the file system.
-        """
-        home = Path(self.cluster.network.engine(host).removeprefix("unix://")).parent
-        image = home / "xfs"
-        with image.open("wb") as file:
-            file.truncate(size_mb * MB)
-        mount = ["mount", "-o", "loop", str(image), str(home / "data" / "volumes")]
-        try:
-            subprocess.run(["mkfs.xfs", "-q", "-m", "reflink=1", image], check=True)
-            subprocess.run(mount, check=True)
-        except (OSError, subprocess.CalledProcessError):
-            return False
-        return True
+def mount_xfs(cluster: Networked, host: int, size_mb: int) -> bool:
+    """Put an engine's volumes on XFS. Return False if this machine does not support that.
+
+    Stopping the engine unmounts the file system.
+    """
+    home = Path(cluster.network.engine(host).removeprefix("unix://")).parent
+    image = home / "xfs"
+    with image.open("wb") as file:
+        file.truncate(size_mb * MB)
+    mount = ["mount", "-o", "loop", str(image), str(home / "data" / "volumes")]
+    try:
+        subprocess.run(["mkfs.xfs", "-q", "-m", "reflink=1", image], check=True)
+        subprocess.run(mount, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        return False
+    return True
 
 
 @contextlib.contextmanager
@@ -193,7 +200,7 @@ def measure_backups(bench: Bench, size_mb: int) -> dict[str, Any]:
     backups: dict[str, Any] = {f"{size_mb} MB": bench.back_up()}
     name = f"{size_mb} MB with reflinks"
     backups[name] = "skipped: needs xfsprogs, and XFS in the kernel"
-    if bench.mount_xfs(REFLINK_HOST, 4 * size_mb + 4_000):
+    if mount_xfs(bench.cluster, REFLINK_HOST, 4 * size_mb + 4_000):
         bench.fill(0)
         bench.move(0, REFLINK_HOST)
         bench.fill(size_mb)
@@ -201,15 +208,35 @@ def measure_backups(bench: Bench, size_mb: int) -> dict[str, Any]:
     return backups
 
 
+def measure_standbys(sizes_mb: list[int], pairs: int, *, has_reflinks: bool) -> dict[str, Any]:
+    with networked(len(_standbys.HOSTS)) as cluster:
+        for host in _standbys.HOSTS if has_reflinks else ():
+            if not mount_xfs(cluster, host, 4 * max(sizes_mb) + 4_000):
+                raise SystemExit("--reflinks needs xfsprogs, and XFS in the kernel")
+        bench = _standbys.StandbyBench(cluster)
+        return {f"{size_mb} MB": bench.measure(size_mb, pairs) for size_mb in sizes_mb}
+
+
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench volumes", description=__doc__)
-    parser.add_argument("--size-mb", type=int, default=1_000, help="the size of the large file")
+    parser.add_argument(
+        "--size-mb", type=int, default=1_000, help="the size of the large file or database"
+    )
     parser.add_argument("--files", type=int, default=100_000, help="the number of small files")
-    parser.add_argument("--only", choices=("moves", "backups"))
+    parser.add_argument("--only", choices=("moves", "backups", "standbys"))
+    parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
+    parser.add_argument("--reflinks", action="store_true", help="put the standby part on XFS")
     options = parser.parse_args(args)
     if reason := why_no_engines():
         raise SystemExit(f"cannot simulate hosts: {reason}")
     result: dict[str, Any] = {}
+    if options.only in (None, "standbys"):
+        sizes_mb = sorted({min(100, options.size_mb), options.size_mb})
+        result["standbys"] = measure_standbys(
+            sizes_mb, options.pairs, has_reflinks=options.reflinks
+        )
+    if options.only == "standbys":
+        return result
     with networked(len(HOSTS)) as cluster:
         bench = Bench(cluster)
         if options.only != "backups":

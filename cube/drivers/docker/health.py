@@ -45,7 +45,8 @@ def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
     retries = check.get("Retries") or RETRIES_DEFAULT
     if health is Health.UNHEALTHY and health_state.get("FailingStreak", retries) < retries:
         # The engine calls a container unhealthy from a pause until its next successful check.
-        health = Health.UNKNOWN
+        has_passed = any(not run.get("ExitCode") for run in health_state.get("Log") or ())
+        health = Health.HEALTHY if has_passed else Health.UNKNOWN
     last = (health_state.get("Log") or [{}])[-1]
     code = last.get("ExitCode", 0)
     if health is Health.NONE or not code:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 
+from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
-from cube.cluster.state_feed import States
+from cube.cluster.state_feed import States, until
+from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
+from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.volume_options import options_of_set
@@ -17,8 +20,10 @@ from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
 from cube.volumes.core.staging_scripts import NOTES, STAGING
-from cube.volumes.core.standby_rounds import copied_set
+from cube.volumes.core.standby_rounds import awaits_image_check, copied_set
 from cube.volumes.core.transfer_scripts import note_staged_script, result_of, send_script
+
+FIRST_CHECK_WAIT_S = 90.0  # three of Docker's default intervals
 
 
 class StandbySession:
@@ -33,6 +38,7 @@ class StandbySession:
     ) -> None:
         self._standby, self._link = standby, link
         self._states, self._toolbox, self._turns = states, toolbox, turns
+        self._awaited: set[tuple[TaskId, int]] = set()  # the attempts that had time to start
 
     async def run(self, staging: EngineStaging, stack: contextlib.AsyncExitStack) -> None:
         """Answer requests until cancelled. `stack` removes the staging copy."""
@@ -53,6 +59,7 @@ class StandbySession:
                 return t.Reply(size_bytes=await stage.measure())
             case t.BeginPass(is_final=False):
                 await stage.rest()
+                await self._let_tasks_start()
                 async with self._turns.take():
                     await stage.copy_live()
                 return t.Reply()
@@ -62,6 +69,18 @@ class StandbySession:
                 return await self._send(stage, only_changed=only_changed)
             case _:
                 raise VolumeFailed(FailureCode.TRANSFER, "invalid request for a standby")
+
+    async def _let_tasks_start(self) -> None:
+        state = self._states.state
+        tasks = tasks_of_set(state, self._volume_set())
+        new = [task.id for task in tasks if (task.id, task.attempt) not in self._awaited]
+        self._awaited = {(task.id, task.attempt) for task in tasks if task.started_at_ms}
+
+        def have_started(state: ClusterState) -> bool:
+            found = filter(None, map(state.tasks.get, new))
+            return not any(awaits_image_check(state, task) for task in found)
+
+        await within(FIRST_CHECK_WAIT_S, until(self._states, have_started))
 
     async def _freeze(self, stage: Stage, copy_number: int) -> t.Reply:
         state, volume_set = self._states.state, self._volume_set()

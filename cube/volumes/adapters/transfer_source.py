@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
-from cube.cluster.state_feed import States
+from cube.cluster.state_feed import States, until
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
@@ -169,12 +169,6 @@ class _Session:
 
     async def _is_in_use(self) -> bool:
         return any([await self._source.disk.is_in_use(one) for one in self._engine_names.values()])
-
-
-async def until(states: States, is_true: Callable[[ClusterState], bool]) -> None:
-    """Wait until the condition holds for this node's state."""
-    while not is_true(states.state):
-        await states.changed(states.state.index)
 
 
 async def until_ended(states: States, purpose: StartVolumeOperation | Standby) -> None:

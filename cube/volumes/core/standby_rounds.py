@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
+from cube.model.task import Task
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of
 
@@ -46,6 +47,17 @@ def copied_set(state: ClusterState, standby: Standby) -> VolumeSet | None:
         return None
     has_job = any(not job.deleted for job in jobs_of_set(state, volume_set))
     return volume_set if has_job and options_of_set(state, volume_set).standby_ms else None
+
+
+def awaits_image_check(state: ClusterState, task: Task) -> bool:
+    """Return True if the task has yet to pass its image's HEALTHCHECK.
+
+    Docker restarts that check's interval after every freeze, so frequent rounds could keep it from
+    ever running.
+    """
+    group = state.group_of(task)
+    is_waiting = task.live and task.state is TaskState.RUNNING and task.health is Health.UNKNOWN
+    return is_waiting and group is not None and not group.checks
 
 
 def round_gap_ms(standby: Standby, *, interval_ms: int, pause_max_ms: int, took_ms: int) -> int:

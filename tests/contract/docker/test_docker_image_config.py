@@ -112,6 +112,7 @@ async def test_pause_does_not_make_a_container_unhealthy(rig: DockerRig, image: 
     assert (await rig.driver.inspect(launch.task_id, 1)).health is not Health.UNHEALTHY
     with pytest.raises(DriverFailed, match="a backup may have frozen"):
         await rig.driver.execute(launch.task_id, 1, ("true",), 10_000)
+    assert await is_healthy()
     rig.client.unpause(handle)
     await until(is_healthy, rig.patience_s)
 

@@ -95,3 +95,18 @@ async def test_concurrent_stats_requests_use_at_most_half_of_the_capacity_of_the
     tasks = DriverTasks({task.driver: make_driver(Driver)}, FakeClock())
     await asyncio.gather(*(tasks.stats(task) for _ in range(50)))
     assert highest == local_tasks.STATS_REQUESTS_MAX
+
+
+async def test_exec_waits_until_a_frozen_task_is_thawed() -> None:
+    refusals = [DriverFailed("paused", "the container is paused", transient=True)] * 2
+
+    class Driver(FakeDriver):
+        async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> FakeSession:
+            if refusals:
+                raise refusals.pop()
+            return FakeSession(order, asyncio.Event(), 0)
+
+    [task] = World().running(job_spec())
+    tasks = DriverTasks({task.driver: make_driver(Driver)}, FakeClock())
+    async with tasks.exec(task, ORDER, CALLER):
+        assert not refusals

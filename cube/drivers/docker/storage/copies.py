@@ -223,7 +223,8 @@ class _Volume:
             entry = session.read(SINGLE_FILE, 0)
         volume = self.client.inspect_volume(self.copy.engine_name)
         # A copy that Cube filled has no such label, but no job can mount it under another name.
-        is_ours = self.copy.must_exist or LABEL_SINGLE_FILE in (volume.get("Labels") or {})
+        is_filled = self.copy.must_exist and self.copy.engine_name != self.mount.source
+        is_ours = is_filled or LABEL_SINGLE_FILE in (volume.get("Labels") or {})
         if (
             not is_ours or entry is None or not entry.header.isreg()
         ):  # reject symlinks, because the engine would follow them

@@ -28,7 +28,7 @@ def engine_names(launch: Launch) -> list[str]:
 
 
 def check_copies_exist(client: Client, launch: Launch) -> None:
-    """Raise DriverFailed if a volume that was moved or restored to this node is missing.
+    """Raise DriverFailed if a volume that is known to hold data is missing.
 
     Otherwise the engine would silently create an empty volume in its place.
     """

@@ -1,0 +1,227 @@
+"""Virtual-time tests of the loop that runs a standby's rounds."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.asyncutil.turns import Turns
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.errors import OutcomeUnknown, VolumeFailed
+from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
+from cube.model.launch import LaunchCopy
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Done
+from cube.model.storage.operations import FailureCode, OperationKind, StartVolumeOperation
+from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
+from cube.model.task import Task
+from cube.model.volume_sets import launch_copies, may_freeze
+from cube.ports.cluster import Proposed
+from cube.ports.standbys import RoundResult
+from cube.volumes.standby_loop import StandbyLoop
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.scheduler_cluster import Cluster
+from tests.fakes.standbys import TORN, FakeStandbyTransfer, FakeVolumeDisk, Files
+from tests.support.builders import group, job
+from tests.support.virtual_time import VirtualClock
+from tests.unit.volumes.test_move_loops import virtual
+
+ID = "abc123"
+FIRST, SECOND = {"table": b"first"}, {"table": b"second"}
+
+
+class CountingTransfer(FakeStandbyTransfer):
+    fills = 0
+
+    async def fill(self, copy_id: str) -> RoundResult:
+        self.fills += 1
+        return await super().fill(copy_id)
+
+
+class Rounds:
+    """A standby of the volume "db" from node "a" to node "b", whose rounds take a second."""
+
+    def __init__(self, standby_ms: int = 10_000) -> None:
+        self.machine = machine = Cluster("a", "b")
+        self.home, self.target = (machine.state.node_names[name] for name in "ab")
+        mounts = (MountSpec(MountType.VOLUME, "/data", "db"),)
+        self.spec = job("db", {"g": group(driver=DriverName.DOCKER, image="db:1", mounts=mounts)})
+        machine.running(self.spec, "a")
+        self.set_options(standby_ms=standby_ms)
+        assignment = AssignStandby(id=ID, source=self.home, target=self.target, names=("db",))
+        assert machine.do(assignment) == Done()
+        self.source, self.disk = FakeVolumeDisk({"db": FIRST}), FakeVolumeDisk()
+        self.transfer = CountingTransfer(self.standby, self.source, self.disk, fill_s=1.0)
+        self.delayed: list[c.Body] | None = None  # if set, proposals end up here
+        self.pulled: list[int] = []
+        caught_up = asyncio.Event()
+        caught_up.set()
+        self.loop = StandbyLoop(
+            node_id=self.target,
+            states=machine,
+            caught_up=caught_up,
+            clock=VirtualClock(),
+            propose=self._propose,
+            disk=lambda: self.disk,
+            transfer=lambda _: self.transfer,
+            pull_image=self._pull,
+        )
+        self._task = asyncio.create_task(self.loop.run())
+
+    def set_options(self, **options: Any) -> None:
+        volumes = {"db": VolumeOptions(**options)}
+        assert isinstance(
+            self.machine.submit(msgspec.structs.replace(self.spec, volumes=volumes)), Done
+        )
+
+    @property
+    def standby(self) -> Standby:
+        (standby,) = self.machine.state.storage.standbys
+        return standby
+
+    @property
+    def good(self) -> Files:
+        assert self.standby.copy is not None
+        return self.disk.volumes[f"db.cube-{self.standby.copy.copy_id}"]
+
+    async def _propose(self, body: c.Body, *, actor: str = "") -> Proposed:
+        if self.delayed is not None:
+            self.delayed.append(body)
+            raise OutcomeUnknown("no leader")
+        return await FakeCluster(self.machine, "b", "b").propose(body, actor=actor)
+
+    async def _pull(self, state: ClusterState, task: Task) -> None:
+        self.pulled.append(task.version)
+
+
+@virtual
+async def test_rounds_alternate_between_the_copies_after_an_empty_record() -> None:
+    rounds = Rounds()
+    await asyncio.sleep(0.5)
+    assert (rounds.standby.round, rounds.standby.copy) == (1, None)
+    await asyncio.sleep(5)
+    rounds.source.volumes["db"] = SECOND
+    await asyncio.sleep(5)
+    assert rounds.disk.volumes == {f"db.cube-{ID}-a": FIRST, f"db.cube-{ID}-b": TORN}
+    assert rounds.good == FIRST
+    await asyncio.sleep(1)
+    assert (rounds.standby.round, rounds.good) == (3, SECOND)
+    assert rounds.pulled == [1]
+
+
+@virtual
+async def test_spare_is_not_written_while_a_delayed_record_could_make_it_the_good_copy() -> None:
+    rounds = Rounds()
+    await asyncio.sleep(10.5)
+    rounds.delayed = delayed = []
+    await asyncio.sleep(60)
+    assert rounds.transfer.fills == 2
+    assert isinstance(delayed[0], RecordStandbyRound)
+    assert rounds.machine.do(delayed[0]) == Done()
+    rounds.delayed = None
+    for _ in range(60):
+        await asyncio.sleep(0.5)
+        assert rounds.good == FIRST
+    assert rounds.transfer.fills > 2
+
+
+@pytest.mark.parametrize(
+    ("failure", "freeze_ms", "fills"),
+    [
+        (None, 1, 60),
+        (None, 12_000, 10),  # one in 60 s
+        (VolumeFailed(FailureCode.TRANSFER), 1, 14),  # after 2, 4, 8, 16 and 32 s, then every 60 s
+        (VolumeFailed(FailureCode.FREEZE_TOO_LONG, "30000"), 1, 2),
+        (VolumeFailed(FailureCode.FREEZE_TOO_LONG, "20000"), 1, 14),  # pause_max has been raised
+    ],
+)
+@virtual
+async def test_rounds_in_ten_minutes_depend_on_freezes_and_failures(
+    failure: VolumeFailed | None, freeze_ms: int, fills: int
+) -> None:
+    rounds = Rounds()
+    rounds.transfer.failure, rounds.transfer.freeze_ms = failure, freeze_ms
+    await asyncio.sleep(599)
+    assert rounds.transfer.fills == fills
+    assert rounds.standby.failure == (failure and failure.failure)
+
+
+@pytest.mark.parametrize("event", ["end", "down", "move", "removal"])
+@virtual
+async def test_rounds_stop_and_release_their_tools(event: str) -> None:
+    rounds = Rounds()
+    await asyncio.sleep(10.5)
+    home, target = rounds.home, rounds.target
+    move = StartVolumeOperation(
+        id="move01", kind=OperationKind.MOVE, names=("db",), source=home, target=target
+    )
+    if event == "down":
+        rounds.machine.down("a", NodeStatus.DOWN)
+    else:
+        removal = c.DeleteJob("db")
+        bodies: dict[str, c.Body] = {"end": EndStandby(ID), "move": move, "removal": removal}
+        assert isinstance(rounds.machine.do(bodies[event]), Done)
+    await asyncio.sleep(60)
+    assert (rounds.transfer.fills, rounds.transfer.is_open) == (2, False)
+    if event != "removal":
+        assert rounds.disk.volumes[f"db.cube-{ID}-b"] == TORN
+        assert not await rounds.loop.refresh(ID)
+
+
+@virtual
+async def test_empty_volume_does_not_replace_the_good_copy() -> None:
+    rounds = Rounds()
+    state = rounds.machine.state
+    assert launch_copies(state, rounds.home, ["db"]) == {}
+    assert all(may_freeze(state, task) for task in state.tasks.values())
+    await asyncio.sleep(5)
+    rounds.source.volumes["db"] = {}
+    await asyncio.sleep(60)
+    assert rounds.good == FIRST
+    assert rounds.standby.failure == VolumeFailed(FailureCode.NO_DATA, "db").failure
+    copies = launch_copies(rounds.machine.state, rounds.home, ["db"])
+    assert copies == {"db": LaunchCopy("db", must_exist=True)}
+
+
+@virtual
+async def test_deleted_good_copy_is_replaced_before_the_interval_is_over() -> None:
+    rounds = Rounds(standby_ms=3_600_000)
+    await asyncio.sleep(5)
+    rounds.disk.volumes.clear()
+    await asyncio.sleep(60)
+    assert rounds.disk.volumes == {f"db.cube-{ID}-b": FIRST}
+    assert rounds.good == FIRST
+
+
+@virtual
+async def test_copy_is_not_overwritten_while_it_is_read() -> None:
+    rounds = Rounds(standby_ms=3_600_000)
+    await asyncio.sleep(0.5)
+    rounds.source.volumes["db"] = SECOND
+    assert await rounds.loop.refresh(ID)
+    async with rounds.loop.reading(ID) as copy:
+        assert copy is not None
+        rounds.source.volumes["db"] = FIRST
+        await asyncio.sleep(3 * 3600)
+        assert rounds.disk.volumes[f"db.cube-{copy.copy_id}"] == SECOND
+    await asyncio.sleep(5)
+    assert rounds.transfer.fills == 4
+
+
+@virtual
+async def test_long_work_gives_up_its_turn_but_counts_towards_the_total() -> None:
+    turns, began = Turns(recent_max=1, total_max=2, turn_s=5), list[int]()
+    time = asyncio.get_running_loop().time
+    start = time()
+
+    async def work(seconds: float) -> None:
+        async with turns.take():
+            began.append(round(time() - start))
+            await asyncio.sleep(seconds)
+
+    await asyncio.gather(work(100), work(1), work(200), work(1))
+    assert began == [0, 5, 6, 100]
