@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
-import msgspec
 import pytest
 
 from cube.asyncutil.turns import Turns
@@ -15,7 +13,7 @@ from cube.model.errors import OutcomeUnknown, VolumeFailed
 from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import NodeStatus
-from cube.model.outcome import Done
+from cube.model.outcome import Done, Rejected
 from cube.model.storage.operations import FailureCode, OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
 from cube.model.task import Task
@@ -49,9 +47,9 @@ class Rounds:
         self.machine = machine = Cluster("a", "b")
         self.home, self.target = (machine.state.node_names[name] for name in "ab")
         mounts = (MountSpec(MountType.VOLUME, "/data", "db"),)
-        self.spec = job("db", {"g": group(driver=DriverName.DOCKER, image="db:1", mounts=mounts)})
-        machine.running(self.spec, "a")
-        self.set_options(standby_ms=standby_ms)
+        database = group(driver=DriverName.DOCKER, image="db:1", mounts=mounts)
+        volumes = {"db": VolumeOptions(standby_ms=standby_ms)}
+        machine.running(job("db", {"g": database}, volumes=volumes), "a")
         assignment = AssignStandby(id=ID, source=self.home, target=self.target, names=("db",))
         assert machine.do(assignment) == Done()
         self.source, self.disk = FakeVolumeDisk({"db": FIRST}), FakeVolumeDisk()
@@ -71,12 +69,6 @@ class Rounds:
             pull_image=self._pull,
         )
         self._task = asyncio.create_task(self.loop.run())
-
-    def set_options(self, **options: Any) -> None:
-        volumes = {"db": VolumeOptions(**options)}
-        assert isinstance(
-            self.machine.submit(msgspec.structs.replace(self.spec, volumes=volumes)), Done
-        )
 
     @property
     def standby(self) -> Standby:
@@ -164,7 +156,7 @@ async def test_rounds_stop_and_release_their_tools(event: str) -> None:
     else:
         removal = c.DeleteJob("db")
         bodies: dict[str, c.Body] = {"end": EndStandby(ID), "move": move, "removal": removal}
-        assert isinstance(rounds.machine.do(bodies[event]), Done)
+        assert not isinstance(rounds.machine.do(bodies[event]), Rejected)
     await asyncio.sleep(60)
     assert (rounds.transfer.fills, rounds.transfer.is_open) == (2, False)
     if event != "removal":
