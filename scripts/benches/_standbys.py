@@ -88,6 +88,16 @@ class StandbyBench:
             time.sleep(0.2)
         return False
 
+    def tools_cpu_s(self) -> float:
+        """Return the processor time that the helper containers of both hosts have used."""
+        total_ns = 0
+        for host in HOSTS:
+            with connect(self.cluster.network.engine(host)) as client:
+                for tool in client.containers(filters={"label": LABEL_TOOL}):
+                    stats: Any = client.stats(tool["Id"], stream=False, one_shot=True)
+                    total_ns += stats["cpu_stats"]["cpu_usage"]["total_usage"]
+        return total_ns / 1e9
+
     def load(self, seconds: int) -> dict[str, float]:
         numbers = [int(word) for word in self.run(_LOAD.format(seconds)).split()]
         return {
@@ -97,7 +107,7 @@ class StandbyBench:
 
     def load_with_rounds(self, rounds: dict[float, dict[str, Any]], lags_s: list[float]) -> Any:
         """Run the load, and note each round that ends and the copy's age after the first one."""
-        first_s = self.good_until_s(self.standby())
+        first_s, cpu_s = self.good_until_s(self.standby()), self.tools_cpu_s()
         self.set_interval(f"{INTERVAL_S}s")
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             load = pool.submit(self.load, WITH_STANDBY_S)
@@ -106,8 +116,9 @@ class StandbyBench:
                 if (good_until_s := self.good_until_s(standby)) > first_s:
                     rounds[good_until_s] = standby
                     lags_s.append(time.time() - good_until_s)
+        cores = round((self.tools_cpu_s() - cpu_s) / WITH_STANDBY_S, 3)
         self.suspend_after_round()
-        return load.result()
+        return load.result() | {"copying_cores": cores}
 
     def measure(self, size_mb: int, pairs: int) -> dict[str, Any]:
         self.run(f"{_PGBENCH} -iq --scale {max(1, round(size_mb / MB_PER_SCALE))} bank 2>&1")

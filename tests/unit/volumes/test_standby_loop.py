@@ -109,7 +109,7 @@ async def test_rounds_alternate_between_the_copies_after_an_empty_record() -> No
 async def test_spare_is_not_written_while_a_delayed_record_could_make_it_the_good_copy() -> None:
     rounds = Rounds()
     await asyncio.sleep(10.5)
-    rounds.delayed = delayed = []
+    rounds.delayed = delayed = list[c.Body]()
     await asyncio.sleep(60)
     assert rounds.transfer.fills == 2
     assert isinstance(delayed[0], RecordStandbyRound)
