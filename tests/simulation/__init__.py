@@ -16,5 +16,6 @@ that follows the contract of cube.ports.log.
 - watch, schedules, convergence: invariants, checked continuously and after the faults end
 - scenario: the run for one seed, as used by scripts/campaigns/simulate
 - volumes, volume_scenario: simulated data in volumes, and the run that moves and restores it
+- failover_oracle, failover_faults, failover_scenario: the run with standbys and failovers
 - planted: old bugs, reintroduced to check that the simulation finds them
 """

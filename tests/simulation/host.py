@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Callable
 
-from cube.drivers.process.lease import AGENT_GRACE_MS
+from cube.drivers.process.lease import LeaseWatch
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
@@ -20,6 +20,7 @@ from tests.simulation.time import ProcessLoop, Time
 from tests.support.builders import START_MS
 
 CLUSTER = ClusterId("cluster")
+BOOTED_MS = 1_000  # the monotonic time at which a simulation begins
 
 
 class HostClock:
@@ -34,7 +35,7 @@ class HostClock:
 
     def monotonic_ms(self) -> int:
         # Round instead of truncating, so that a 20 ms timer does not appear to fire at 19 ms.
-        return 1_000 + round(self._time.now_s * 1000)
+        return BOOTED_MS + round(self._time.now_s * 1000)
 
 
 class Host:
@@ -136,7 +137,7 @@ class Driver(FakeDriver):
         self._on_event("started", launch)
         attempt = super()._run(launch)
         if launch.lease is not None:
-            self._watch_lease(attempt, launch.lease)
+            self._watch_lease(attempt, _lease_watch(launch, launch.lease))
         return attempt
 
     async def _misbehave(self, launch: Launch, step: str) -> None:
@@ -144,18 +145,19 @@ class Driver(FakeDriver):
             raise DriverFailed("host_refused", "No space left on device", transient=True)
         await super()._misbehave(launch, step)
 
-    def _watch_lease(self, attempt: FakeAttempt, lease: LaunchLease) -> None:
-        """Stop the task when its lease expires.
-
-        A real supervisor does this even if the agent is dead.
-        """
-        now_ms = self._clock.monotonic_ms()
-        ends_ms = max(lease.from_ms, self._this_host.lease_ms or 0) + lease.lost_after_ms
-        if now_ms < ends_ms + AGENT_GRACE_MS:
-            wait_ms = ends_ms + AGENT_GRACE_MS - now_ms
-            self._later(attempt, wait_ms, lambda: self._watch_lease(attempt, lease))
-        elif attempt.seen.state is RunState.RUNNING:
-            self._end(attempt.launch.task_id, 143, False)
+    def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:
+        """Stop the task when its lease expires, as its supervisor or guard does without the agent."""
+        now_ms, launch = self._clock.monotonic_ms(), attempt.launch
+        if not watch.is_stopping:
+            watch.from_ms = max(watch.from_ms, self._this_host.lease_ms or 0)
+        match watch.due_action(now_ms):
+            case "kill":
+                self._end(launch.task_id, 137, False)
+            case "stop" if launch.env.get("FAKE_IGNORE_SIGTERM") != "1":
+                self._end(launch.task_id, 143, False)
+            case _:
+                wait_ms = max(watch.due_ms(now_ms), watch.end_ms - now_ms)
+                self._later(attempt, wait_ms, lambda: self._watch_lease(attempt, watch))
 
     def _end(self, task_id: TaskId, exit_code: int, is_oom: bool) -> None:
         attempt = self._attempt(task_id)
@@ -166,3 +168,12 @@ class Driver(FakeDriver):
 
     def _later(self, attempt: FakeAttempt, delay_ms: int, act: Callable[[], None]) -> None:
         attempt.timers.append(self._engine.call_later(delay_ms / 1000, act))  # type: ignore[arg-type]
+
+
+def _lease_watch(launch: Launch, lease: LaunchLease) -> LeaseWatch:
+    terms = {
+        "leased_from_ms": lease.from_ms,
+        "lost_after_ms": lease.lost_after_ms,
+        "stop_timeout_ms": launch.stop_timeout_ms,
+    }
+    return LeaseWatch({key: [str(value).encode()] for key, value in terms.items()})

@@ -266,7 +266,8 @@ class RaftLog:
         if leader == me:
             serve(self.member, request_kind, data, reply)
         else:
-            self._wire.send(me, leader, lambda member: serve(member, request_kind, data, reply))
+            send = self._wire.forward if request_kind == "append" else self._wire.send
+            send(me, leader, lambda member: serve(member, request_kind, data, reply))
         self._waiting += 1
         try:
             async with asyncio.timeout_at(deadline_s):

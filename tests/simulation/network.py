@@ -30,13 +30,15 @@ class Network:
     """The network that connects the simulated hosts.
 
     `cut` holds the (source, target) host pairs whose messages are dropped. `late` maps slow hosts
-    to the maximum extra delay of their messages, in seconds.
+    to the maximum extra delay of their messages, in seconds. `stalled` does the same for their
+    proposals only, which arrive even if their sender has died meanwhile.
     """
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.cut: set[tuple[str, str]] = set()
         self.late: dict[str, float] = {}
+        self.stalled: dict[str, float] = {}
         self.loss = 0.0  # probability that a datagram is dropped
         self.loops: dict[str, ProcessLoop] = {}  # event loops of running agents, by host
         self.sockets: dict[str, Datagrams] = {}
@@ -167,6 +169,14 @@ class RaftWire(Wire):
 
         if self.speaks(source):
             self._network.carry(host_of(source), host_of(target), arrive)
+
+    def forward(self, source: str, leader: str, act: Callable[[Member], None]) -> None:
+        network = self._network
+        delay_s, loop = network.stalled.get(host_of(source)), network.loops.get(host_of(leader))
+        if delay_s is None or loop is None:
+            self.send(source, leader, act)
+        else:
+            loop.call_later(network.rng.uniform(0.0, delay_s), self.deliver, leader, leader, act)
 
 
 class Datagrams:

@@ -15,17 +15,26 @@ import pytest
 from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
+from cube.drivers.process.lease import LeaseWatch
+from cube.manager.leader_loop import LeaderLoop
+from cube.model import failovers, leases
 from cube.model.commands import ApplyPlan, Command
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
-from cube.model.storage.operations import engine_name
+from cube.model.leases import LATENESS_MS, wait_ms
+from cube.model.storage.operations import OperationKind, SetAsideCopy, engine_name
+from cube.model.storage.standbys import Standby
+from cube.model.volume_options import options_of_set
 from cube.ports.log import RaftRole
+from cube.scheduler import failovers as failover_decisions
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
+from cube.statemachine.handlers import failovers as failover_handlers
 from cube.statemachine.handlers import nodes, plans, runs
 from cube.volumes import cleanup_loop
 from cube.volumes.core import moves
 from cube.volumes.core.leftovers import Leftover
+from cube.volumes.standby_loop import StandbyLoop
 from cube.worker import worker_loop
 from cube.worker.core import advance, answers, endings, machine
 
@@ -186,9 +195,94 @@ def source_waits_forever(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(moves, "HOLD_IDLE_MS", 1 << 50)
 
 
+def fence_ignores_the_lease(patch: pytest.MonkeyPatch) -> None:
+    """Fence a failover as soon as it starts, while the old task's lease may still be valid."""
+    patch.setattr(failovers, "wait_ms", lambda job, task: wait_ms(job, task) and 1)
+
+
+def fence_forgets_the_stop_timeout(patch: pytest.MonkeyPatch) -> None:
+    """Fence a failover when the lease ends, although the old task may still be shutting down."""
+    patch.setattr(leases, "stopped_within_ms", lambda group: group.lost_after_ms + LATENESS_MS)
+
+
+def guard_does_not_kill(patch: pytest.MonkeyPatch) -> None:
+    """Let a lease's guard send the stop signal, but never SIGKILL."""
+    due_action = LeaseWatch.due_action
+    patch.setattr(LeaseWatch, "due_action", lambda *args: due_action(*args).replace("kill", ""))
+
+
+def old_home_ignores_the_hold(patch: pytest.MonkeyPatch) -> None:
+    """Let a node that returns after the fence restart the tasks that are failing over."""
+    original = worker_loop.assignments_of
+
+    def with_holds_of_moves(state: Any, *rest: Any) -> Any:
+        found = original(state, *rest)
+        moving = [
+            one.id for one in state.storage.active() if one.request.kind is OperationKind.MOVE
+        ]
+        holds = {id_: names for id_, names in found.holds.items() if id_ in moving}
+        return msgspec.structs.replace(found, holds=holds)
+
+    patch.setattr(worker_loop, "assignments_of", with_holds_of_moves)
+
+
+def lease_without_the_barrier(patch: pytest.MonkeyPatch) -> None:
+    """Let a leader confirm leases without asking whether it has been deposed."""
+
+    async def confirm(loop: Any) -> bool:
+        loop._confirming = None
+        return True
+
+    patch.setattr(LeaderLoop, "_confirm", confirm)
+
+
+def round_overwrites_the_good_copy(patch: pytest.MonkeyPatch) -> None:
+    """Write every round of a standby to the same Docker volumes."""
+    patch.setattr(Standby, "spare_id", property(lambda standby: standby.copy_ids[0]))
+
+
+def unknown_round_counts_as_lost(patch: pytest.MonkeyPatch) -> None:
+    """Write to the spare again while a delayed proposal can still make it the good copy."""
+    record = StandbyLoop._record
+
+    async def record_or_assume(loop: Any, body: Any) -> Any:
+        return await record(loop, body) or body.round - 1
+
+    patch.setattr(StandbyLoop, "_record", record_or_assume)
+
+
+def copy_is_dated_at_its_end(patch: pytest.MonkeyPatch) -> None:
+    """Claim that a standby's copy has all writes made before its transfer ended."""
+    fill = StandbyLoop._fill
+
+    async def fill_and_date(loop: Any, *args: Any) -> Any:
+        record: Any = await fill(loop, *args)
+        copy = msgspec.structs.replace(record.copy, at_ms=loop._clock.now_ms())
+        return msgspec.structs.replace(record, copy=copy, age_ms=0)
+
+    patch.setattr(StandbyLoop, "_fill", fill_and_date)
+
+
+def max_loss_is_not_checked(patch: pytest.MonkeyPatch) -> None:
+    """Fail over automatically however old the standby's copy is."""
+
+    def options(*args: Any) -> Any:
+        found = options_of_set(*args)
+        return msgspec.structs.replace(found, max_loss_ms=found.max_loss_ms and 1 << 50)
+
+    for module in (failover_decisions, failover_handlers):
+        patch.setattr(module, "options_of_set", options)
+
+
+def diverged_data_expires(patch: pytest.MonkeyPatch) -> None:
+    """Delete the data that a failover set aside after a day, as if it had been moved."""
+    patch.setattr(SetAsideCopy, "expires", property(lambda _: True))
+
+
 def plant(name: str) -> None:
     """Inject the named bug for the rest of this process's lifetime."""
-    {bug.__name__: bug for bug in PLANTED + PLANTED_IN_VOLUMES}[name](pytest.MonkeyPatch())
+    bugs = PLANTED + PLANTED_IN_VOLUMES + PLANTED_IN_FAILOVERS
+    {bug.__name__: bug for bug in bugs}[name](pytest.MonkeyPatch())
 
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -204,4 +298,17 @@ PLANTED_IN_VOLUMES: tuple[Plant, ...] = (
     move_ends_with_a_live_pass,
     finished_copy_is_cleaned_up,
     source_waits_forever,
+)
+# These bugs need the scenario with failovers.
+PLANTED_IN_FAILOVERS: tuple[Plant, ...] = (
+    fence_ignores_the_lease,
+    fence_forgets_the_stop_timeout,
+    guard_does_not_kill,
+    old_home_ignores_the_hold,
+    lease_without_the_barrier,
+    round_overwrites_the_good_copy,
+    unknown_round_counts_as_lost,
+    copy_is_dated_at_its_end,
+    max_loss_is_not_checked,
+    diverged_data_expires,
 )

@@ -26,6 +26,7 @@ class Wire:
 
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
+        self.on_stamp: Callable[[int], None] = lambda _: None  # receives each new entry's time
 
     def joins(self, source: str, target: str) -> bool:
         """Return True if messages from `source` can currently reach `target`."""
@@ -39,6 +40,10 @@ class Wire:
     def send(self, source: str, target: str, act: Callable[[Member], None]) -> None:
         """Call `act` with the target member after a short delay, unless the message is lost."""
         asyncio.get_running_loop().call_later(0.0005, self.deliver, source, target, act)
+
+    def forward(self, source: str, leader: str, act: Callable[[Member], None]) -> None:
+        """Send a proposal to the leader."""
+        self.send(source, leader, act)
 
     def deliver(self, source: str, target: str, act: Callable[[Member], None]) -> None:
         if self.joins(source, target):
@@ -268,6 +273,7 @@ class Member:
         if voters != self.voters:
             self.wire.changed()  # a removed voter stops receiving heartbeats
         self.disk.entries.append(Entry(self.disk.term, self.stamp(), data, voters))
+        self.wire.on_stamp(self.disk.entries[-1].at_ms)
         index = self.disk.last
         self._commit()
         self._send_all()

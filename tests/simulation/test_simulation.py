@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.planted import PLANTED, PLANTED_IN_VOLUMES
+from tests.simulation.planted import PLANTED, PLANTED_IN_FAILOVERS, PLANTED_IN_VOLUMES
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
 SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
+FAILOVER_SEEDS = (1, 2)
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
@@ -60,6 +61,13 @@ def test_simulated_moves_drains_and_restores_lose_no_write() -> None:
     assert summary["happened"]["volume: move done"] > 0
 
 
+@pytest.mark.parametrize("seed", FAILOVER_SEEDS)
+def test_simulated_failovers_lose_only_the_announced_writes(seed: int) -> None:
+    code, summary, report = simulate("--failover", "--seed", seed)
+    assert code == 0, report
+    assert summary["happened"]["write: given up"] > 0
+
+
 def test_simulator_reports_an_injected_bug() -> None:
     code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
     assert code == FAILED
@@ -79,5 +87,14 @@ def test_simulator_detects_every_deliberately_injected_bug(name: str) -> None:
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_VOLUMES])
 def test_simulator_detects_every_bug_injected_into_moves(name: str) -> None:
     code, summary, _ = simulate("--volumes", "--planted", name, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert summary["failed_seeds"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_FAILOVERS])
+def test_simulator_detects_every_bug_injected_into_failovers(name: str) -> None:
+    code, summary, _ = simulate("--failover", "--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]

@@ -72,13 +72,14 @@ class Owner(User):
             case "restore":
                 await self.start(OperationKind.RESTORE)
             case "cancel":
-                for operation in self.cluster.watch.state.storage.active()[:1]:
-                    failure = VolumeFailure(FailureCode.CANCELLED)
-                    await self._propose(
-                        AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure)
-                    )
+                await self.cancel()
             case _:
                 await self._change_job(self.rng.choice(sorted(self.specs)))
+
+    async def cancel(self) -> None:
+        for operation in self.cluster.watch.state.storage.active()[:1]:
+            failure = VolumeFailure(FailureCode.CANCELLED)
+            await self._propose(AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure))
 
     async def _change_job(self, name: str) -> None:
         spec = self.wanted[name]
@@ -90,7 +91,7 @@ class Owner(User):
                 self.wanted[name] = None
         else:
             env = {**spec.groups["g"].env, "VERSION": str(self.rng.random())}
-            groups = {"g": msgspec.structs.replace(spec.groups["g"], env=env)}
+            groups = spec.groups | {"g": msgspec.structs.replace(spec.groups["g"], env=env)}
             await self.submit(msgspec.structs.replace(spec, groups=groups))
 
     async def start(self, kind: OperationKind) -> None:

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
 from cube.model.errors import Unavailable, VolumeFailed
+from cube.model.ids import NodeId
 from cube.model.job import MountType
 from cube.model.launch import Launch, RunState
 from cube.model.storage.operations import (
@@ -25,10 +26,15 @@ from cube.model.storage.operations import (
     VolumeOperation,
     engine_name,
 )
+from cube.model.storage.standbys import Standby
+from cube.ports.standbys import RoundResult
 from cube.ports.volumes import OnProgress, VolumeUsage
+from cube.volumes.core.standby_rounds import copied_set, may_run
+from cube.volumes.failovers import FailoverRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import RunningOperation
+from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 from tests.simulation.host import Host
 
@@ -41,6 +47,8 @@ WRITE_INTERVAL_S = 0.7
 WRITE_BYTES = 1 << 20
 STALL_S = 30.0  # the transfer gives up if the source does not respond for this long
 WEDGE_CHANCE = 0.05  # probability that a target hangs forever after the tasks have been stopped
+ROUND_S = 4.0  # the longest time that a standby's round takes for one volume
+BREAK_CHANCE = 0.3  # probability that a step of a round fails on a host in Volumes.breaking
 
 
 @dataclasses.dataclass
@@ -49,12 +57,13 @@ class Data:
 
     `lineage` identifies the data's write history. It stays the same after a move and changes after
     a restore. `is_whole` is False for a copy that is unfinished or was made while tasks could
-    write.
+    write. `times_s` holds the true time of each write, and is used only with failovers.
     """
 
     lineage: str = ""
     writes: int = 0
     is_whole: bool = False
+    times_s: tuple[float, ...] = ()
 
 
 class Volumes:
@@ -65,6 +74,8 @@ class Volumes:
         self.is_writing = True
         self.wedge_chance = WEDGE_CHANCE
         self.acknowledged: dict[str, int] = {}  # the number of writes, by lineage
+        self.breaking: set[str] = set()  # the hosts on which many rounds break
+        self.on_overwrite: Callable[[], None] = lambda: None  # called when a round begins to write
         self._disks: dict[str, dict[str, Data]] = {}
         cluster.watch.on_operation = self._count
 
@@ -83,10 +94,21 @@ class Volumes:
     def loops(self, agent: Agent, outside: Outside) -> Loops:
         """Return an agent's loops, assembled as in cube.agent.volumes."""
         disk, node = Disk(self, agent.host), agent.node
+        pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         move = MoveRunner(
             disk=lambda: disk,
             transfer=lambda request: Transfer(self, agent.host, request),
-            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+            pull_image=pull_image,
+        )
+        standbys = StandbyLoop(
+            node_id=node.id,
+            states=outside.feed,
+            caught_up=outside.feed.caught_up,
+            clock=outside.time,
+            propose=node.proposer.propose,
+            disk=lambda: disk,
+            transfer=lambda standby: Rounds(self, agent.host, disk, standby),
+            pull_image=pull_image,
         )
         loops = VolumeLoops(
             node_id=node.id,
@@ -96,11 +118,42 @@ class Volumes:
             propose=node.proposer.propose,
             new_seed=outside.new_id,
             disk=lambda: disk,
-            runners={OperationKind.MOVE: move, OperationKind.RESTORE: disk.restore},
+            runners={
+                OperationKind.MOVE: move,
+                OperationKind.RESTORE: disk.restore,
+                OperationKind.FAILOVER: FailoverRunner(disk=lambda: disk, pull_image=pull_image),
+            },
             # Simulated transfers end long before the watchdog's timeout.
             is_serving=lambda _id: False,
         )
-        return {name: run() for name, run in loops.by_name().items()}
+        by_name = {**loops.by_name(), "standbys": standbys.run}
+        return {name: run() for name, run in by_name.items()}
+
+    async def ask(self, target: Host, node_id: NodeId, ask: Callable[[Agent], Awaitable[T]]) -> T:
+        """Send a transfer's request from the target to the source node, or raise VolumeFailed."""
+        cluster, source = self.cluster, node_id.removeprefix("id-")
+
+        async def answer() -> T:
+            agent = cluster.agents.get(source)
+            if agent is None or agent.view.joined() is not None:
+                raise Unavailable(f"{source} is not ready")
+            return await ask(agent)
+
+        try:
+            return await cluster.network.ask(target.name, f"{source}:7700", answer, STALL_S)
+        except Unavailable as error:
+            raise VolumeFailed(FailureCode.TRANSFER, str(error)) from error
+
+    def read(self, source: Agent, names: Iterable[str]) -> dict[str, Data]:
+        """Return a snapshot of the copies that the agent believes to be current."""
+        found = {}
+        for name in names:
+            current = source.feed.state.storage.data_of(source.host.node_id, name)
+            data = self.on(source.host).get(current.engine_name)
+            if data is None:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+            found[name] = dataclasses.replace(data)
+        return found
 
     def on_task(self, host: Host, event: str, launch: Launch) -> None:
         if event == "started":
@@ -154,6 +207,7 @@ class Disk:
     def __init__(self, volumes: Volumes, host: Host) -> None:
         self._volumes = volumes
         self._host = host
+        self.mounted: set[str] = set()  # the volumes that helper containers use
 
     async def _engine(self) -> dict[str, Data]:
         await asyncio.sleep(self._host.rng.uniform(0.01, 0.3))
@@ -184,6 +238,8 @@ class Disk:
     async def remove(self, name: str) -> None:
         if await self.is_in_use(name):
             self._volumes.cluster.fail(f"{self._host.name} deletes {name}, which is in use")
+        if name in self.mounted:
+            raise VolumeFailed(FailureCode.ENGINE, "volume is in use")
         self._volumes.cluster.note(f"{self._host.name} deletes {name}")
         self._volumes.on(self._host).pop(name, None)
 
@@ -232,28 +288,10 @@ class Transfer:
         self._store(found, is_whole=True)
 
     async def _ask(self, ask: Callable[[Agent], Awaitable[T]]) -> T:
-        cluster, source = self._volumes.cluster, self._request.source.removeprefix("id-")
-
-        async def answer() -> T:
-            agent = cluster.agents.get(source)
-            if agent is None or agent.view.joined() is not None:
-                raise Unavailable(f"{source} is not ready")
-            return await ask(agent)
-
-        try:
-            return await cluster.network.ask(self._target.name, f"{source}:7700", answer, STALL_S)
-        except Unavailable as error:
-            raise VolumeFailed(FailureCode.TRANSFER, str(error)) from error
+        return await self._volumes.ask(self._target, self._request.source, ask)
 
     async def _read(self, source: Agent) -> dict[str, Data]:
-        found = {}
-        for name in self._request.names:
-            current = source.feed.state.storage.data_of(source.host.node_id, name)
-            data = self._volumes.on(source.host).get(current.engine_name)
-            if data is None:
-                raise VolumeFailed(FailureCode.NO_DATA, name)
-            found[name] = dataclasses.replace(data)
-        return found
+        return self._volumes.read(source, self._request.names)
 
     def _store(self, found: dict[str, Data], *, is_whole: bool) -> int:
         """Write the data to the target node's volumes, and return the size of the changes."""
@@ -263,3 +301,58 @@ class Transfer:
             changed_bytes += (data.writes - disk[name].writes) * WRITE_BYTES
             disk[name] = dataclasses.replace(data, is_whole=is_whole)
         return changed_bytes
+
+
+class Rounds:
+    """A simulated implementation of cube.ports.standbys.StandbyTransfer."""
+
+    def __init__(self, volumes: Volumes, target: Host, disk: Disk, standby: Standby) -> None:
+        self._volumes = volumes
+        self._target = target
+        self._disk = disk
+        self._standby = standby
+        self._mounted: set[str] = set()
+
+    async def prepare(self, copy_id: str) -> None:
+        await self._ask_source()
+        names = {engine_name(name, copy_id) for name in self._standby.names}
+        self._mounted |= names
+        self._disk.mounted |= names
+
+    async def fill(self, copy_id: str) -> RoundResult:
+        found, disk = await self._ask_source(), self._volumes.on(self._target)
+        for volume, data in found.items():
+            name = engine_name(volume, copy_id)
+            if name not in disk:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+            disk[name] = dataclasses.replace(data, is_whole=False)
+            self._volumes.on_overwrite()
+            await asyncio.sleep(0.05 + ROUND_S * self._target.rng.random() ** 3)
+            await self._ask_source()
+        for volume in found:
+            disk[engine_name(volume, copy_id)].is_whole = True
+        return RoundResult(size_bytes=sum(data.writes for data in found.values()) * WRITE_BYTES)
+
+    async def close(self) -> None:
+        self._disk.mounted -= self._mounted
+
+    async def _ask_source(self) -> dict[str, Data]:
+        """Return the source's data at one instant, or fail as a fault on either host would."""
+
+        async def read(source: Agent) -> dict[str, Data]:
+            state, standby = source.feed.state, self._standby
+            if not may_run(state, standby) or copied_set(state, standby) is None:
+                raise VolumeFailed(FailureCode.JOB_CHANGED)
+            self._check(source.host)
+            return self._volumes.read(source, standby.names)
+
+        self._check(self._target)
+        return await self._volumes.ask(self._target, self._standby.source, read)
+
+    def _check(self, host: Host) -> None:
+        if host.disk.is_broken:
+            raise VolumeFailed(FailureCode.NO_SPACE, f"{WRITE_BYTES} 0")
+        if host.tasks.engine_down:
+            raise VolumeFailed(FailureCode.ENGINE, "the fake engine is down")
+        if host.name in self._volumes.breaking and host.rng.random() < BREAK_CHANCE:
+            raise VolumeFailed(FailureCode.TRANSFER, "the simulated rsync has crashed")

@@ -14,6 +14,7 @@ from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Rejected
 from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.standbys import RecordStandbyRound
 from cube.model.task import Task
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.rollout import settled_at_ms
@@ -50,8 +51,9 @@ class Watch:
     ) -> None:
         self.state = ClusterState()
         self.checked = 0  # number of log entries checked
-        # number of log entries that made any change other than removing finished tasks
+        # number of log entries that made any change other than a standby's round or removing tasks
         self.acted = 0
+        self.checks_time = True  # False if all clocks may be wrong at once
         self._hosts = hosts
         self._network = network
         self._note = note
@@ -60,8 +62,10 @@ class Watch:
         self._completed_slots: set[Slot] = set()  # completed slots of batch jobs
         self._held: set[TaskId] = set()  # tasks that a move has asked their node to stop
         self.on_operation: Callable[[VolumeOperation], None] = lambda _: None
+        self.on_storage: Callable[[ClusterState, ClusterState], None] = lambda *_: None
         self.schedules = Schedules(fail)
         self._doubted_s = -DOUBT_S  # last time at which at least half of the clocks were wrong
+        self.terms = 0  # number of terms in which an entry was applied
         self._term = 0
         self._led_since_s = 0.0  # when the current leader's term began
 
@@ -73,17 +77,21 @@ class Watch:
         """Check an entry the first time that any node applies it."""
         self.state = after = step.state
         self.checked += 1
-        self.acted += not _only_reaps(entry.command.body)
+        self.acted += not _is_routine(entry.command.body)
         self._note(f"entry {entry.index} of term {entry.term}: {_describe(entry.command.body)}")
         if entry.index % STATE_CHECK_EVERY == 0:
             for item in violations(after):
                 self._fail(f"state {entry.index}: {item}")
         if entry.term != self._term:
+            self.terms += 1
             self._term, self._led_since_s = entry.term, self._network.now_s()
         self.schedules.on_entry(before, entry, after)
-        self._check_time(after)
+        if self.checks_time:
+            self._check_time(after)
         if after.storage.operations != before.storage.operations:
             self._note_operations(before, after)
+        if after.storage is not before.storage:
+            self.on_storage(before, after)
         self._check_term(entry, step)
         match entry.command.body:
             case ApplyPlan() as plan:
@@ -247,7 +255,9 @@ class Watch:
             self._fail(f"{name} has stopped {launch.task_name} ({task.id}), which is to run")
 
 
-def _only_reaps(body: Body) -> bool:
+def _is_routine(body: Body) -> bool:
+    if isinstance(body, RecordStandbyRound):
+        return True
     return isinstance(body, ApplyPlan) and body == ApplyPlan(
         body.term, body.seed, reaps=body.reaps, seen_index=body.seen_index
     )
@@ -271,6 +281,8 @@ def _describe(body: Body) -> str:
             )
         case SetNodeStatus():
             return f"{body.node_id} is {body.status}: {body.reason}"
+        case RecordStandbyRound():
+            return f"round {body.round} of {body.id}: {body.copy or body.failure}"
         case _:
             return type(body).__name__
 
