@@ -135,6 +135,7 @@ class Node:
             may_begin=self._driver_facts.known,
             level=lambda: self._feed.state.level,
             changed=outside.host.changed,
+            recorded=self._recorded_facts,
         )
         for watcher in (measuring, self.proposer, self.leader_loop, self.voter_loop):
             self.log.watch(watcher.on_log_status)
@@ -334,6 +335,10 @@ class Node:
 
     def _facts(self) -> NodeFacts:
         return self._outside.host.facts(self._driver_facts.infos)
+
+    def _recorded_facts(self) -> NodeFacts | None:
+        node = self._feed.state.nodes.get(self.id)
+        return None if node is None else node.facts
 
     def _measure(self) -> MemberStats:
         return msgspec.structs.replace(

@@ -22,6 +22,8 @@ FAILOVER_SEEDS = (1, 2)
 FAILED_BEFORE = (
     # running `cube node rm` through a lagging node allowed two copies of a singleton task to run
     "--seed 70009",
+    # a delayed registration marked a node's engine as down for ever
+    "--failover --seed 4",
 )
 
 

@@ -33,15 +33,17 @@ class Registration:
         may_begin: asyncio.Event,
         level: Callable[[], int],
         changed: asyncio.Event,
+        recorded: Callable[[], NodeFacts | None] = lambda: None,
     ) -> None:
         """Create the loop.
 
         `may_begin` is set once `facts` is complete, because a node that reports no drivers would
         get no tasks. `changed` is set when the facts may have changed. `level` returns the
         cluster's feature level. Facts above that level are left out (see model.levels), so the node
-        registers again when the level rises.
+        registers again when the level rises. `recorded` returns this node's facts in the state.
         """
         self._facts = facts
+        self._recorded = recorded
         self._level = level
         self._may_start = may_begin
         self._propose = propose
@@ -56,6 +58,7 @@ class Registration:
 
     async def run(self) -> None:
         registered: tuple[int, NodeFacts] | None = None
+        recorded: NodeFacts | None = None
         pause_s = RETRY_S
         self.changed.set()
         await self._may_start.wait()
@@ -63,15 +66,26 @@ class Registration:
             await within(POLL_INTERVAL_S, self.changed.wait())
             self.changed.clear()
             facts = self._level(), self._facts()
-            if facts == registered:
+            if facts == registered and not self._was_overwritten(recorded):
                 continue
             if await self._register(RegisterNode(facts[1])):
-                registered = facts
+                registered, recorded = facts, self._recorded()
                 pause_s = RETRY_S
             else:
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, RETRY_MAX_S)
                 self.changed.set()
+
+    def _was_overwritten(self, recorded: NodeFacts | None) -> bool:
+        """Return True if an earlier, delayed registration has replaced the latest one.
+
+        Facts with another address come from a second host with this node's id, and must stay so
+        that the conflict is noticed.
+        """
+        now = self._recorded()
+        if now is None or recorded is None:
+            return False
+        return now != recorded and now.http_address == recorded.http_address
 
     async def _register(self, body: Body) -> bool:
         try:

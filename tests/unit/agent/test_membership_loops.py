@@ -78,6 +78,7 @@ def registering(
             may_begin=may_begin,
             level=level,
             changed=asyncio.Event(),
+            recorded=lambda: propose.registered_facts[-1],
         )
         running = asyncio.create_task(registration.run())
         await asyncio.sleep(60)
@@ -106,6 +107,23 @@ def test_node_registers_at_startup_and_again_when_its_attributes_change() -> Non
             "0",
             "2",
         ]
+
+    registering(propose, test)
+
+
+@pytest.mark.parametrize(("address", "version"), [("n1:7700", "0"), ("twin:7700", "old")])
+def test_node_registers_again_only_after_its_own_delayed_registration(
+    address: str, version: str
+) -> None:
+    propose = FakePropose()
+
+    async def test(registration: Registration, _now: list[NodeFacts]) -> None:
+        await registration.name()
+        propose.registered_facts.append(facts("n1", version="old", http_address=address))
+        await asyncio.sleep(5 * POLL_INTERVAL_S)
+        assert [one.version for one in propose.registered_facts[:2]] == ["0", "old"]
+        assert propose.registered_facts[-1].version == version
+        assert len(propose.registered_facts) <= 3
 
     registering(propose, test)
 
