@@ -131,6 +131,13 @@ class RealPair(Pair):
         found = [one for one in volumes["Volumes"] if one["Name"].startswith(STAGING_PREFIX)]
         return [Path(one["Mountpoint"]) for one in found]
 
+    async def settled_round(self, copy_id: str) -> None:
+        """Run a round after which the source regards every file of the copy as up to date."""
+        await self.until_settled()
+        await self.transfer.prepare(copy_id)
+        await self.until_settled()
+        await self.transfer.fill(copy_id)
+
     async def until_settled(self) -> None:
         """Wait until the ctimes of the source's files and of their staged copies are trusted."""
         paths = [path for top in (self.source, *self.staged()) for path in top.rglob("*")]
@@ -195,9 +202,8 @@ async def test_both_copies_get_changes_that_times_hide(real: RealPair) -> None:
     plant_odd_files(root)
     with (root / "a b*").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         mapped[:3] = b"old"
-        for copy_id in (A, B, A):
-            await real.until_settled()
-            await real.round(copy_id)
+        for copy_id in (B, A):
+            await real.settled_round(copy_id)
         mapped[:3] = b"new"
         overwrite(root / "new\nline", b"new")
         (root / "twin").unlink()
@@ -205,11 +211,9 @@ async def test_both_copies_get_changes_that_times_hide(real: RealPair) -> None:
         (root / "escape").unlink()
         shutil.copytree(root / "private", root / "escape")
         os.link(root / "-rf", root / "escape/link")
-        await real.until_settled()
         for copy_id in (B, A):
-            await real.round(copy_id)
+            await real.settled_round(copy_id)
             assert describe(real.path(copy_id)) == describe(root)
-            await real.until_settled()
     for content, copy_id in ((b"one", B), (b"two", A), (b"six", B)):
         overwrite(root / "-rf", content)
         await real.round(copy_id)
