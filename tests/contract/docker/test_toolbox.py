@@ -269,6 +269,24 @@ async def test_disk_creates_measures_and_removes_a_volume(rig: DockerRig, toolbo
     assert (await disk.names(), await disk.usage(name)) == ([], None)
 
 
+async def test_disk_copies_a_volume_with_its_owners_links_and_attributes(
+    rig: DockerRig, toolbox: Toolbox
+) -> None:
+    disk = EngineVolumeDisk(toolbox)
+    (source, old), (target, new) = await new_volume(rig, toolbox), await new_volume(rig, toolbox)
+    (old / ".rows").write_text("rows")
+    os.setxattr(old / ".rows", "user.note", b"kept")
+    (old / "twin").hardlink_to(old / ".rows")
+    (old / "link").symlink_to("/etc")
+    os.chown(old, 70, 71)
+    await disk.copy(source, target)
+    assert (new.stat().st_uid, (new / "link").readlink()) == (70, Path("/etc"))
+    assert ((new / "twin").read_text(), os.getxattr(new / "twin", "user.note")) == ("rows", b"kept")
+    assert (new / "twin").samefile(new / ".rows")
+    with pytest.raises(VolumeFailed, match="no_data"):
+        await disk.copy("missing", target)
+
+
 async def test_disk_neither_adopts_nor_removes_a_volume_that_cluster_did_not_create(
     rig: DockerRig, toolbox: Toolbox
 ) -> None:

@@ -1,0 +1,196 @@
+"""Tests that moves and backups use a volume's standby, and manage without it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model import commands as c
+from cube.model.errors import VolumeFailed
+from cube.model.job import Affinity, Placement
+from cube.model.outcome import Done
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    VolumeSettings,
+)
+from cube.model.storage.standbys import StandbyCopy
+from cube.ports.volume_backups import StagedCopy
+from cube.scheduler.move_targets import best_target
+from cube.scheduler.volume_drains import next_move
+from cube.volumes.backup_runners import back_up_standby
+from cube.volumes.moves import MoveRunner
+from cube.volumes.operation_loop import OperationLoop, RunningOperation
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.standbys import FakeVolumeDisk
+from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.volume_operations import advance, data_on, start
+from tests.support.waiting import until
+
+RECORD = BackupRecord(snapshot="abc", at_ms=1)
+
+
+def with_repository(**changes: Any) -> StandbyCluster:
+    cluster = StandbyCluster(database(options=replace(MANUAL, **changes)))
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    return cluster
+
+
+def start_backup(cluster: StandbyCluster) -> str:
+    """Request a backup on node "a", and return the name of the node that is to make it."""
+    assert start(cluster, "backup", "a", "a") == Done()
+    return worker(cluster)
+
+
+def worker(cluster: StandbyCluster) -> str:
+    return cluster.state.storage.operations[-1].target_name
+
+
+def running(cluster: StandbyCluster) -> Any:
+    request = cluster.state.storage.operations[-1].request
+    return RunningOperation(request, cluster, AsyncMock())
+
+
+def test_drain_prefers_the_standby_to_a_better_node_until_it_has_failed() -> None:
+    placement = Placement(affinities=(Affinity("node.name", value="c", weight=100),))
+    cluster = StandbyCluster(database(placement=placement))
+    cluster.do(c.SetDrain(cluster.node("a"), 60_000))
+    move = next_move(cluster.state, cluster.node("a"), cluster.now_ms, "seed")
+    assert move is not None and move.target == cluster.node("b")
+    other = best_target(cluster.state, cluster.volume_set(), cluster.now_ms, [move.target])
+    assert other is not None and other.name == "c"
+
+
+@pytest.mark.parametrize(
+    ("target", "has_copy", "expected"),
+    [("b", True, {"rows": b"old"}), ("b", False, {}), ("c", True, {})],
+)
+async def test_move_starts_from_the_standbys_copy_if_its_target_has_it(
+    target: str, has_copy: bool, expected: dict[str, bytes]
+) -> None:
+    cluster = StandbyCluster()
+    disk = FakeVolumeDisk({"data.cube-standbyb-a": {"rows": b"old"}} if has_copy else {})
+    seen = []
+    transfer = AsyncMock(measure=AsyncMock(return_value={}))
+    transfer.copy_live.side_effect = lambda _: seen.append(disk.volumes["data.cube-first1"]) or 0
+    assert start(cluster, "move", "a", target) == Done()
+    runner = MoveRunner(disk=lambda: disk, transfer=lambda _: transfer, pull_image=AsyncMock())
+    await runner(running(cluster))
+    assert seen == [expected]
+    transfer.copy_final.assert_awaited_once()
+
+
+def test_backup_on_the_standbys_node_is_recorded_for_the_volume_itself() -> None:
+    cluster = with_repository()
+    assert start_backup(cluster) == "b"
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=RECORD))
+    assert (data_on(cluster, "a").backup, data_on(cluster, "b").backup) == (RECORD, None)
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        lambda cluster: cluster.down("b"),
+        lambda cluster: cluster.round(FailureCode.NO_SPACE),
+        lambda cluster: setattr(cluster, "now_ms", cluster.now_ms + 30_000),
+        lambda cluster: cluster.assign_standby("c"),
+        lambda cluster: cluster.submit(database(options=replace(MANUAL, before=("sync",)))),
+    ],
+    ids=["down", "failing", "late", "new target", "before"],
+)
+def test_backup_stays_home_if_the_standby_cannot_make_it(
+    trouble: Callable[[StandbyCluster], object],
+) -> None:
+    cluster = with_repository()
+    trouble(cluster)
+    assert start_backup(cluster) == "a"
+
+
+def test_backup_returns_home_when_the_standbys_node_goes_down() -> None:
+    cluster = with_repository()
+    start_backup(cluster)
+    cluster.down("b")
+    assert (worker(cluster), cluster.result) == ("a", "copying")
+    assert advance(cluster, "copying") == Done(changed=False)  # a late message from "b"
+
+
+def test_backup_on_the_standbys_node_does_not_delay_a_failover() -> None:
+    cluster = with_repository()
+    start_backup(cluster)
+    cluster.down("a")
+    assert (cluster.result, data_on(cluster, "a").backup_failures) == ("node_down", 1)
+    assert start(cluster, "failover", "a", "b", id_="second") == Done()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_home_finishes_the_backup_that_the_standbys_node_gave_up(is_restarted: bool) -> None:
+    cluster, caught_up = with_repository(), asyncio.Event()
+    caught_up.set()
+    runners = {
+        "a": AsyncMock(return_value=RECORD),
+        "b": AsyncMock(side_effect=VolumeFailed(FailureCode.UNREACHABLE)),
+    }
+    tasks = []
+    for name, runner in runners.items():
+        if name == "b" and is_restarted:
+            start_backup(cluster)
+        loop = OperationLoop(
+            node_id=cluster.node(name),
+            states=cluster,
+            caught_up=caught_up,
+            propose=FakeCluster(cluster, name).propose,
+            runners={OperationKind.BACKUP: runner},
+        )
+        tasks.append(asyncio.create_task(loop.run()))
+        await asyncio.sleep(0)
+    if not is_restarted:
+        start_backup(cluster)
+    await until(lambda: not cluster.state.storage.active())
+    for task in tasks:
+        task.cancel()
+    assert (cluster.result, data_on(cluster, "a").backup) == ("done", RECORD)
+    assert (runners["a"].await_count, runners["b"].await_count) == (1, 0 if is_restarted else 1)
+
+
+async def test_backup_uploads_a_new_round_under_the_volumes_series_without_blocking_rounds() -> (
+    None
+):
+    cluster, is_reading = with_repository(), False
+    start_backup(cluster)
+    cluster.now_ms += 5_000
+
+    @contextlib.asynccontextmanager
+    async def reading(_id: str) -> AsyncIterator[StandbyCopy | None]:
+        nonlocal is_reading
+        is_reading = True
+        yield cluster.standby.copy
+        is_reading = False
+
+    standbys = MagicMock(refresh=AsyncMock(side_effect=lambda _: cluster.round()), reading=reading)
+    staging, repository = MagicMock(), AsyncMock()
+    staged = StagedCopy(volumes={"data": "staged"}, sizes={"data": 7}, at_ms=0, freeze_ms=0)
+    staging.copy.return_value.__aenter__.side_effect = lambda _: is_reading and staged
+    repository.back_up.side_effect = lambda *_: "blocks rounds" if is_reading else "abc"
+    record = await back_up_standby(running(cluster), repository, staging, standbys)
+    assert record == BackupRecord(snapshot="abc", at_ms=cluster.now_ms, size_bytes=7)
+    assert staging.copy.call_args.args[:2] == ({"data": "data.cube-standbyb-b"}, [])
+    assert "volume:data@id-a" in repository.back_up.await_args.args[1]
+
+
+async def test_backup_never_uploads_an_old_copy() -> None:
+    cluster, repository = with_repository(), AsyncMock()
+    start_backup(cluster)
+    standbys = MagicMock(refresh=AsyncMock(return_value=False))
+    standbys.reading.return_value.__aenter__.return_value = cluster.standby.copy
+    with pytest.raises(VolumeFailed):
+        await back_up_standby(running(cluster), repository, MagicMock(), standbys)
+    repository.back_up.assert_not_awaited()
