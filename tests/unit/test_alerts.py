@@ -48,6 +48,8 @@ def leader_series(leader: str) -> Series:
         of_leader("cube_job_healthy_tasks", leader, job="shop"): steady(3),
         of_leader("cube_backup_timestamp_seconds", leader): steady(0),
         of_leader("cube_volume_backup_status", leader, **DB, status="ok"): steady(1),
+        of_leader("cube_volume_standby_status", leader, **DB, status="ok"): steady(1),
+        of_leader("cube_volume_failovers_unacknowledged", leader): steady(0),
         of_leader("cube_volume_repository_check_failed", leader): steady(0),
         of_leader(
             "cube_site_certificate_expiry_timestamp_seconds", leader, site="a.example"

@@ -18,9 +18,11 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExp
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.stored_values import StoredKind
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec
+from tests.support.volume_operations import assign_standby, record_round
 
 Sample = tuple[str, frozenset[tuple[str, str]]]
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "monitoring.md"
@@ -44,6 +46,22 @@ def sample_key(name: str, **labels: str) -> Sample:
     return name, frozenset(labels.items())
 
 
+async def test_leader_exports_the_last_round_of_a_standby() -> None:
+    world = World()
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+    world.running(job_spec(db=db), "n2")
+    id_ = assign_standby(world, "n2", "n1").id
+    record_round(world, id_)
+    record_round(world, id_, VolumeFailure(FailureCode.TRANSFER))
+    async with served(world) as leader:
+        samples = await scrape(leader)
+    labels = {"volume": "data", "node": "n2"}
+    assert samples[sample_key("cube_volume_standby_status", **labels, status="failing")] == 1
+    for name, value in (("freeze_seconds", 0.25), ("sent_bytes", 1 << 20), ("failed_rounds", 1)):
+        assert samples[sample_key(f"cube_volume_standby_{name}", **labels)] == value
+
+
 async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metrics() -> None:
     world = World()
     world.running(job_spec(web={"count": 2}))
@@ -61,7 +79,9 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
     # this cluster serves no websites, so it has no site certificates
     names -= {"cube_site_certificate_expiry_timestamp_seconds"}
     names = {
-        name for name in names if not name.startswith("cube_volume_backup_")
+        name
+        for name in names
+        if not name.startswith(("cube_volume_backup_", "cube_volume_standby_"))
     }  # nor any volumes
     assert names <= {name for name, _ in samples}
     assert not names & {name for name, _ in follower_samples}
