@@ -80,8 +80,13 @@ async def test_move_starts_from_the_standbys_copy_if_its_target_has_it(
     cluster = StandbyCluster()
     disk = FakeVolumeDisk({"data.cube-standbyb-a": {"rows": b"old"}} if has_copy else {})
     seen = []
+
+    def copy_live(_on_progress: object) -> int:
+        seen.append(disk.volumes["data.cube-first1"])
+        return 0
+
     transfer = AsyncMock(measure=AsyncMock(return_value={}))
-    transfer.copy_live.side_effect = lambda _: seen.append(disk.volumes["data.cube-first1"]) or 0
+    transfer.copy_live.side_effect = copy_live
     assert start(cluster, "move", "a", target) == Done()
     runner = MoveRunner(disk=lambda: disk, transfer=lambda _: transfer, pull_image=AsyncMock())
     await runner(running(cluster))
