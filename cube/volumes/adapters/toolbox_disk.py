@@ -54,8 +54,10 @@ class EngineVolumeDisk:
 
     async def create(self, name: str, app: str = "") -> None:
         labels = {LABEL_CLUSTER: str(self._toolbox.cluster_id)} | ({LABEL_APP: app} if app else {})
-        # For an existing volume, the engine changes nothing and returns its labels.
-        volume = await self._toolbox.call(lambda client: client.create_volume(name, labels=labels))
+        # An existing volume is left unchanged. The response lacks its labels if the engine has
+        # restarted since they were last read.
+        await self._toolbox.call(lambda client: client.create_volume(name, labels=labels))
+        volume = await self._toolbox.call(lambda client: client.inspect_volume(name))
         if (volume.get("Labels") or {}).get(LABEL_CLUSTER) != self._toolbox.cluster_id:
             raise VolumeFailed(FailureCode.NAME_TAKEN, name)
 

@@ -13,11 +13,14 @@ from pathlib import Path
 import pytest
 
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
+from cube.drivers.docker.engine.engine import Engine
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Launch, Observation, RunState
 from cube.ports.images import ImageStore
+from cube.volumes.adapters.toolbox import Toolbox
+from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from tests.contract.docker_rig import TRAP_SIGTERM, WAIT_FOREVER, DockerRig, run, shell
 from tests.contract.driver_cases import (
     BOTH_STREAMS,
@@ -161,6 +164,24 @@ class TestEngineFaults:
         # that scan cannot detect this exit.
         await rig.driver.stop(waits.task_id, 1, "SIGTERM", 60_000)
         await wait_for_report(rig, waits, RunState.EXITED)
+
+    async def test_cluster_volume_can_be_created_again_after_engine_restart(
+        self, engine: PrivateEngine, rig: DockerRig
+    ) -> None:
+        connection = Engine(DockerSettings(host=engine.host))
+        disk = EngineVolumeDisk(Toolbox(connection, rig.cluster_id, rig.node_id))
+        try:
+            await disk.create("spare")
+            engine.signal(signal.SIGKILL)
+            try:
+                await until_down(rig)
+            finally:
+                engine.start()
+            await until_healthy(rig)
+            await disk.create("spare")
+            await disk.remove("spare")
+        finally:
+            await connection.close()
 
     async def test_container_removed_while_disconnected_is_reported_as_gone(
         self, engine: PrivateEngine, rig: DockerRig
