@@ -115,6 +115,8 @@ def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> s
 
 def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
     """Return True if the Docker volume with this plain name no longer holds the current data."""
+    if COPY_SEPARATOR in name:
+        return False
     if state.storage.data_of(node_id, name).copy_id:
         return True
     # Another node on this host may have set it aside in an engine that they share.

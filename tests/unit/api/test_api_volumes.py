@@ -178,6 +178,17 @@ async def test_plain_name_means_only_the_current_copy_however_often_it_is_remove
         await remove(api, 404, "data.cube-original")
 
 
+async def test_copy_that_was_replaced_in_its_turn_is_removed_by_its_listed_name() -> None:
+    async with served() as api:
+        with_shop(api.world, "n2")
+        complete(api.world, "move", "n2", "n1")
+        complete(api.world, "move", "n1", "n2", id_="second")
+        api.local_tasks.volumes["data.cube-first1"] = True
+        [copy] = [one for one in api.world.state.storage.set_aside if one.copy_id]
+        await remove(api, 200, copy.reference)
+        assert api.local_tasks.volumes == {}
+
+
 async def test_plain_name_is_refused_while_an_unrecorded_copy_has_it_in_the_engine() -> None:
     async with served() as api:
         with_shop(api.world, "n2")
