@@ -28,20 +28,25 @@ COMMAND_TIMEOUT_S = 420
 
 @dataclass
 class Team:
-    """A simulated developer with a checkout on the first host, plus clients outside the cluster."""
+    """A simulated developer with a checkout on the first host, plus clients outside the cluster.
+
+    Commands go to `command_host`, and single requests to `request_host`.
+    """
 
     cluster: Networked
     checkout: Path
+    command_host: int = 1
+    request_host: int = 2
 
     def environment(self, **variables: str) -> dict[str, str]:
-        first = self.cluster.agents[0]
-        where = {"CUBE_ADDR": first.address, "CUBE_DATA_DIR": str(first.directory)}
+        first, asked = self.cluster.agents[0], self.cluster.agents[self.command_host - 1]
+        where = {"CUBE_ADDR": asked.address, "CUBE_DATA_DIR": str(first.directory)}
         return {**os.environ, "PYTHONPATH": str(ROOT), **where, **variables}
 
     def cube(self, *args: str, code: int = 0, stdin: str = "", **variables: str) -> str:
         """Run a cube command without a terminal, and return its combined stdout and stderr."""
         done = subprocess.run(
-            self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *args]),
+            self.cluster.network.wrap(self.command_host, [sys.executable, "-m", "cube", *args]),
             cwd=self.checkout,
             env=self.environment(**variables),
             input=stdin,
@@ -58,7 +63,7 @@ class Team:
     def request(self, port: int, method: str, path: str) -> tuple[int, str]:
         network = self.cluster.network
         connection = http.client.HTTPConnection("notes.example.com")
-        connection.sock = network.dial(network.address(2), port, 30)
+        connection.sock = network.dial(network.address(self.request_host), port, 30)
         with contextlib.closing(connection):
             connection.request(method, path)
             response = connection.getresponse()
@@ -88,10 +93,11 @@ class Team:
         On exit, the yielded dict holds the load report.
         """
         urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
+        options = ["--seconds=1200", f"--pause={pause_s}", f"--log={self._load_log}"]
+        self._load_log.write_text("")
         with self.cluster.network.outside():
             clients = subprocess.Popen(
-                [sys.executable, HERE / "load", "--seconds=1200", f"--pause={pause_s}", *urls],
-                stdout=subprocess.PIPE,
+                [sys.executable, HERE / "load", *options, *urls], stdout=subprocess.PIPE
             )
         report: dict[str, Any] = {}
         try:
@@ -101,13 +107,25 @@ class Team:
             report.update(json.loads(clients.communicate(timeout=COMMAND_TIMEOUT_S)[0]))
             print(report)
 
+    def acknowledged(self) -> dict[str, float]:
+        """Return the notes that the latest load has written so far, with the time of each reply."""
+        lines = self._load_log.read_text().split("\n")[:-1]
+        return {key: float(at) for key, at in map(str.split, lines)}
+
+    @property
+    def _load_log(self) -> Path:
+        return self.cluster.directory / "load.log"
+
 
 @contextlib.contextmanager
-def new_team(directory: Path) -> Iterator[Team]:
-    """Yield a team with an empty cluster, and a checkout in `directory`."""
+def new_team(directory: Path, **variables: str) -> Iterator[Team]:
+    """Yield a team with an empty cluster, and a checkout in `directory`.
+
+    `variables` are added to each agent's environment.
+    """
     if not shutil.which("apt-get") or not shutil.which("docker"):
         pytest.skip("needs apt-get and docker's command line")
-    with networked(len(HOSTS)) as cluster:
+    with networked(len(HOSTS), **variables) as cluster:
         # The other hosts receive this base image as part of the built images.
         import_image(cluster.network.engine(1), DJANGO)
         import_public_images(cluster)

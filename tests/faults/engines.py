@@ -16,6 +16,7 @@ import docker
 
 from tests.e2e.harness import wait_for
 from tests.faults.networks import Hosts, why_no_hosts
+from tests.raft.disks import Disk
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("dockerd", "nft", "iptables", "wg")
@@ -57,16 +58,27 @@ class HostsWithEngines(Hosts):
         os.kill(pid, signal.SIGKILL)
         wait_for("the engine has ended", lambda: not Path(f"/proc/{pid}").exists())
 
+    def add_volumes_disk(self, number: int, megabytes: int) -> Disk:
+        """Put the host's Docker volumes on a new disk, which close() removes."""
+        self.kill_engine(number)
+        path = self._home(number) / "data" / "volumes"
+        shutil.rmtree(path)
+        disk = Disk(path, megabytes)
+        (path / "lost+found").rmdir()  # the engine would take it for a volume
+        self.start_engine(number)
+        return disk
+
     def crash(self, number: int) -> None:
         """Simulate a power loss and reboot of the host.
 
         This kills all processes, deletes the veth links other than eth0 and flushes the firewall
         rules.
         """
-        client = docker.APIClient(base_url=self.engine(number))
-        for container in client.containers():
-            client.kill(container["Id"])
-        client.close()
+        with contextlib.closing(docker.APIClient(base_url=self.engine(number))) as client:
+            while containers := client.containers():
+                for container in containers:
+                    with contextlib.suppress(docker.errors.APIError):  # it has just ended
+                        client.kill(container["Id"])
         name = self._namespace(number)
         _kill_all(name)
         for link in json.loads(_output("ip", "-n", name, "-json", "link", "show", "type", "veth")):

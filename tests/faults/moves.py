@@ -14,9 +14,7 @@ from dataclasses import dataclass
 
 from tests.application.base_images import import_image
 from tests.e2e.harness import wait_for
-from tests.faults.cluster import Agent
 from tests.faults.databases import (
-    ENGINE_ERRORS,
     VOLUME,
     Database,
     Load,
@@ -175,18 +173,11 @@ class Bank:
         agent = self.cluster.agents[roles[fault.victim] - 1]
         agent.kill()
         if fault.is_crash:
-            wait_for("the host has crashed", lambda: self._try_crash(agent))
+            hosts.crash(agent.number)
         time.sleep(fault.duration_s)
         if fault.is_crash:
             hosts.start_engine(agent.number)
         self.cluster.start(agent)
-
-    def _try_crash(self, agent: Agent) -> bool:
-        try:
-            self.cluster.network.crash(agent.number)
-        except ENGINE_ERRORS:  # a tool's container ended just before it was to be killed
-            return False
-        return True
 
 
 @contextlib.contextmanager

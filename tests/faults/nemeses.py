@@ -147,7 +147,7 @@ class Nemesis:
         assert disks
         try:
             for disk in disks:
-                _fill(disk.path / _BALLAST)
+                fill(disk.path / _BALLAST)
             self._write_until_disks_fail(agents)
             self.last()
             yield
@@ -196,7 +196,7 @@ class Nemesis:
                 self.cluster.start(agent)
 
 
-def _fill(path: os.PathLike[str]) -> None:
+def fill(path: os.PathLike[str]) -> None:
     """Grow the file until its file system is full."""
     with open(path, "wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:

@@ -171,6 +171,11 @@ class Hosts:
         """Drop all packets from `source` to `target`. The opposite direction is unaffected."""
         self._nft(target, f"add rule inet cube in ip saddr {self.address(source)} drop")
 
+    def set_plugged(self, number: int, is_plugged: bool) -> None:
+        """Connect or disconnect the host's cable. heal() does not affect it."""
+        state = "up" if is_plugged else "down"
+        _ip("-n", self._namespace("switch"), "link", "set", f"port{number}", state)
+
     def lose(self, percent: int) -> None:
         """Randomly drop `percent` of the packets between hosts. Client traffic is unaffected."""
         peers = ", ".join(self.address(number) for number in range(1, self.count + 1))
