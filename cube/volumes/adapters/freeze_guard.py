@@ -35,6 +35,7 @@ NOT_FROZEN = b"not frozen\n"  # the engine did not freeze a container, usually b
 NOT_THAWED = b"not thawed\n"
 
 REQUEST_TIMEOUT_S = 30.0
+PAUSE_TRIES_MAX = 20
 THAW_TRIES_MAX = 120
 THAW_RETRY_S = 0.5
 POLL_S = 0.005
@@ -102,13 +103,28 @@ def thaw(client: docker.APIClient, container: str) -> None:
             _set_cgroup(container, is_frozen=False)
 
 
+def pause(client: docker.APIClient, container: str, release: threading.Event) -> None:
+    """Freeze a container, and try again while runc gives up, unless `release` is set.
+
+    With cgroup v1, runc waits only briefly for a process that is blocked in fsync.
+    """
+    for tries in range(1, PAUSE_TRIES_MAX + 1):
+        try:
+            client.pause(container)
+        except docker.errors.APIError as error:
+            if "unable to freeze" not in str(error) or tries == PAUSE_TRIES_MAX or release.is_set():
+                raise
+        else:
+            return
+
+
 def _hold(
     client: docker.APIClient, container: str, frozen: Future[bool], release: threading.Event
 ) -> bool:
     """Keep one container frozen until `release` is set. Return True if it was thawed."""
     try:
         with _thawing_if_stuck(container) as stuck:
-            client.pause(container)
+            pause(client, container, release)
             client.inspect_container(container)  # this call hangs if Docker is stuck
     except (docker.errors.APIError, *ENGINE_ERRORS):
         frozen.set_result(False)

@@ -1,0 +1,37 @@
+"""Tests for freezing a container whose processes are slow to stop."""
+
+from __future__ import annotations
+
+import threading
+from unittest.mock import Mock
+
+import docker.errors
+import pytest
+
+from cube.volumes.adapters.freeze_guard import PAUSE_TRIES_MAX, pause
+
+BUSY = "Cannot pause container db: OCI runtime pause failed: unable to freeze: unknown"
+
+
+def test_pause_is_repeated_until_runc_can_freeze_the_container() -> None:
+    client = Mock(pause=Mock(side_effect=[docker.errors.APIError(BUSY)] * 2 + [None]))
+    pause(client, "db", threading.Event())
+    assert client.pause.call_count == 3
+
+
+@pytest.mark.parametrize(
+    ("message", "is_released", "tries"),
+    [(BUSY, False, PAUSE_TRIES_MAX), (BUSY, True, 1), ("container db is not running", False, 1)],
+)
+def test_pause_fails_when_another_try_cannot_help(
+    message: str, is_released: bool, tries: int
+) -> None:
+    client, release = (
+        Mock(pause=Mock(side_effect=docker.errors.APIError(message))),
+        threading.Event(),
+    )
+    if is_released:
+        release.set()
+    with pytest.raises(docker.errors.APIError):
+        pause(client, "db", release)
+    assert client.pause.call_count == tries
