@@ -42,6 +42,7 @@ MARGIN_S = 3  # the margin in the bound that `cube plan` prints
 LOST_AFTER_S = {"quick": 7, "slow": 18}
 VOLUMES_DISK_MB = 700
 TIMEOUT_S = 180
+STANDBYS_TIMEOUT_S = 900  # a long freeze delays the next round by minutes
 REQUEST_TIMEOUT_S = 3
 COMMITS_PER_FAULT_MIN = 5
 DATA = "/var/lib/postgresql/data"
@@ -116,7 +117,7 @@ class Banks:
             wait_for(
                 "the standbys are good",
                 lambda: has_failed_over() or all(map(is_protected, LOST_AFTER_S)),
-                TIMEOUT_S,
+                STANDBYS_TIMEOUT_S,
             )
             if not has_failed_over():
                 return counts
