@@ -13,6 +13,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import signal
 import time
 from collections.abc import Iterator, Set
@@ -43,7 +44,10 @@ TREE_MAX = 1_000  # maximum processes scanned
 # Number of polls and polling interval while waiting for a process to stop. Stopping takes only
 # microseconds of CPU time.
 STOP_POLLS, STOP_POLL_S = 100, 0.005
-
+PAUSE_POLL_S = 1.0  # how often to check whether a running command's container is frozen
+PAUSE_POLLS_MAX = 120  # a freeze extends a command's deadline by at most this many polls
+# A script that does nothing more once its only command has died, as most health checks do.
+_SINGLE_COMMAND = re.compile(r"[^;&|`(\n]*(\|\| *exit( \d+)? *)?")
 
 # All input must reach the command, so use detach keys that are never typed (the default is ^P ^Q).
 # The engine reports the keys for each exec, so they also identify the execs that an agent started.
@@ -64,7 +68,11 @@ async def execute(
     hook: Hook,
     timeout_ms: int,
 ) -> ExecResult:
-    """Run a hook or a plain command in the attempt. The timeout starts when the exec is created."""
+    """Run a hook or a plain command in the attempt.
+
+    The timeout starts when the exec is created, and excludes the time for which the container is
+    frozen.
+    """
 
     def prepare(client: Client) -> Prepared:
         inspected = containers.running(client, node_labels, task_id, attempt)
@@ -93,8 +101,13 @@ async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int
     # The request continues past the deadline, because kill_exec() waits for the exec to start.
     running = asyncio.create_task(_run(engine, prepared.exec_id, output), name="docker exec")
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
-            await asyncio.shield(running)
+        async with asyncio.timeout(timeout_ms / 1000) as deadline:
+            extensions = 0
+            while not (await asyncio.wait([running], timeout=PAUSE_POLL_S))[0]:
+                if extensions < PAUSE_POLLS_MAX and await _is_paused(engine, prepared):
+                    extensions += 1
+                    deadline.reschedule((deadline.when() or 0) + PAUSE_POLL_S)
+            running.result()
             ended: Any = await engine.call(lambda client: client.exec_inspect(prepared.exec_id))
             return ExecResult(ended["ExitCode"], bytes(output))
     except TimeoutError:
@@ -104,6 +117,16 @@ async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
+
+
+async def _is_paused(engine: Engine, prepared: Prepared) -> bool:
+    try:
+        found: Any = await engine.call(
+            lambda client: client.inspect_container(prepared.container_id)
+        )
+    except DriverFailed:
+        return False
+    return bool(found["State"]["Paused"])
 
 
 async def _run(engine: Engine, exec_id: str, output: bytearray) -> None:
@@ -244,9 +267,29 @@ def kill_tree(pid: int) -> None:
             _wait_stopped(process)
             tree += (child.pid for child in process.children())
         stopped += 1
-    for victim in tree:
+    for victim in tree[1:]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(victim, signal.SIGKILL)
+    with contextlib.suppress(psutil.Error):
+        if len(tree) > 1:
+            _let_shell_reap(psutil.Process(pid))
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+
+
+def _let_shell_reap(process: psutil.Process) -> None:
+    """Let a stopped shell collect its killed command and exit, if it has nothing else to run.
+
+    Otherwise the container's first process inherits the command. If that process is PostgreSQL, it
+    takes the command for a crashed backend, and drops all of its connections.
+    """
+    match process.cmdline():
+        case [shell, "-c", script] if shell.endswith("sh") and _SINGLE_COMMAND.fullmatch(script):
+            process.resume()
+            for _ in range(STOP_POLLS):
+                if process.status() == psutil.STATUS_ZOMBIE:
+                    return
+                time.sleep(STOP_POLL_S)
 
 
 def _wait_stopped(process: psutil.Process) -> None:

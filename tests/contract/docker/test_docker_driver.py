@@ -21,7 +21,7 @@ from cube.drivers.docker.engine.engine import Engine
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import DockerOptions, Protocol
-from cube.model.launch import END_OF_PAST, Launch, LaunchPort, Observation, RunState
+from cube.model.launch import END_OF_PAST, ExecResult, Launch, LaunchPort, Observation, RunState
 from cube.model.sessions import ExecOrder
 from tests.contract.docker_rig import (
     IMAGE,
@@ -289,6 +289,19 @@ async def test_stop_with_unknown_signal_kills_container(rig: DockerRig) -> None:
     await run(rig, launch)
     observation = await rig.driver.stop(launch.task_id, 1, "SIGNONSENSE", 600_000)
     assert (observation.state, observation.exit_code) == (RunState.EXITED, 137)
+
+
+async def test_command_does_not_time_out_while_its_container_is_frozen(rig: DockerRig) -> None:
+    launch = rig.launch(new_task_id())
+    container = (await run(rig, launch)).handle
+    argv = ("sh", "-c", "sleep 2; echo finished")
+    command = asyncio.create_task(rig.driver.execute(launch.task_id, 1, argv, 10_000))
+    while not command.done() and "sleep 2" not in str(rig.client.top(container)):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    rig.client.pause(container)
+    await asyncio.wait([command], timeout=11)  # the freeze must outlast the command's timeout
+    rig.client.unpause(container)
+    assert await command == ExecResult(0, b"finished\n")
 
 
 async def test_paused_container_counts_as_running_and_can_be_stopped(rig: DockerRig) -> None:

@@ -57,6 +57,23 @@ def kill_all(mark: str) -> None:
         os.kill(pid, 9)
 
 
+@pytest.mark.parametrize(
+    ("script", "exit_code"),
+    [("yes || exit 7", 7), ("yes; exit 7", -9), ("yes || true", -9), ("yes\nexit 7", -9)],
+)
+def test_shell_reaps_its_killed_command_only_if_it_has_nothing_else_to_run(
+    script: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(execs, "STOP_POLLS", 6_000)  # enough for a busy machine
+    process, mark = start_script(script)
+    try:
+        kill_tree(process.pid)
+        reap(process)
+        assert process.returncode == exit_code
+    finally:
+        kill_all(mark)
+
+
 @pytest.mark.parametrize("round_number", range(5))
 def test_killing_a_process_tree_leaves_no_children_even_if_it_keeps_forking(
     round_number: int,
