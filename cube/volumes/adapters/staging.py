@@ -110,7 +110,8 @@ class Stage:
             if began_ms is not None:
                 now_ms = shared.clock.monotonic_ms()
                 resting = {name: ms for name, ms in shared.rest_until_ms.items() if ms > now_ms}
-                until_ms = now_ms + thawed_ms_min(now_ms - began_ms)
+                # The guard thaws at the limit, even if this agent was stopped for much longer.
+                until_ms = now_ms + thawed_ms_min(min(now_ms - began_ms, pause_max_ms))
                 shared.rest_until_ms = resting | dict.fromkeys(self._volumes.values(), until_ms)
         if not is_unchanged:
             raise VolumeFailed(FailureCode.UNSTEADY)
