@@ -85,6 +85,7 @@ class Swim:
         self._seeds: list[str] = []
         self._attempts = 0
         self._last_tick_ms: int | None = None
+        self._planned_ms = 0  # next_tick_ms as it was at the end of the last tick
         self._gossip_ms = 0
         self._sync_ms = 0
         self._reconnect_ms = 0
@@ -140,7 +141,8 @@ class Swim:
 
     def on_tick(self, now_ms: int) -> list[Effect]:
         """Run all timers that are due."""
-        late_ms = now_ms - self.next_tick_ms
+        # An input can make a timer due in the past, which does not mean that this tick is late.
+        late_ms = now_ms - max(self._planned_ms, self.next_tick_ms)
         if self._last_tick_ms is None:
             self._start_timers(now_ms)
         elif late_ms >= self.settings.pause_ms:
@@ -156,6 +158,7 @@ class Swim:
             self._reconnect_if_due(now_ms)
         self._gossip_if_due(now_ms)
         self._last_tick_ms = now_ms
+        self._planned_ms = self.next_tick_ms
         return self._outbox.drain()
 
     def on_packet(self, now_ms: int, sender: str, packet: Packet) -> list[Effect]:

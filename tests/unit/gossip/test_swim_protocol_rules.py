@@ -496,6 +496,16 @@ def test_long_local_pause_does_not_make_other_members_suspect_or_dead() -> None:
     assert node.swim.health_score == 1
 
 
+def test_new_rumours_are_not_mistaken_for_pauses_by_a_node_that_probes_slowly() -> None:
+    node = SwimHarness("a", "b")
+    while node.swim.health_score < S.health_max:
+        node.receive_rumours(claim("me", SUSPECT, node.swim.me.incarnation, "b"), source="b")
+    for number in range(48):
+        node.did += node.swim.set_stats(node.now_ms, b"%d" % number)
+        node.go(2_500, silent="a")
+    assert (node.state("a"), node.state("b"), node.swim.health_score) == (DEAD, ALIVE, 0)
+
+
 def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
     node = SwimHarness("a", "b", "c", "d", "e", "f", "g", "h")
     node.go(3_000)
