@@ -81,6 +81,7 @@ class StandbyLoop:
         self._stopping: set[str] = set()  # the ids of the tasks that have been cancelled
         self._names: dict[str, tuple[str, ...]] = {}
         self._paces: dict[str, _Pace] = {}
+        self._log_epoch_ms = 0  # the log's time minus monotonic time, as of the last record
         self._read: list[str] = []  # the copy id of each open reading() block
 
     def is_running(self, standby_id: str) -> bool:
@@ -228,7 +229,10 @@ class StandbyLoop:
             app = app_of_volume(self._states.state, name)
             await self._disk().create(engine_name(name, copy_id), app)
         await transfer.prepare(copy_id)
-        at_ms, began_ms = self._clock.now_ms(), self._clock.monotonic_ms()
+        began_ms = self._clock.monotonic_ms()
+        # This node's idea of cluster time may be ahead. The state machine's limit is not enough,
+        # because it is too late by however long the record takes to reach the leader.
+        at_ms = min(self._clock.now_ms(), self._log_epoch_ms + began_ms)
         result = await transfer.fill(copy_id)
         if not result.size_bytes and standby.copy is not None and standby.copy.size_bytes:
             raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])  # the home has lost its data
@@ -250,6 +254,7 @@ class StandbyLoop:
         except (Unavailable, OutcomeUnknown) as error:
             _log.debug("standby_round_unrecorded id=%s cause=%s", record.id, error)
             return None
+        self._log_epoch_ms = self._states.state.now_ms - self._clock.monotonic_ms()
         return record.round if isinstance(proposed.outcome, Done) else None
 
     async def _watch_copy(self, id_: str, pace: _Pace) -> None:

@@ -16,7 +16,7 @@ SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simu
 FAILED = 1
 SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
-FAILOVER_SEEDS = (1, 2)
+FAILOVER_SEEDS = (1, 11)
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
@@ -24,6 +24,8 @@ FAILED_BEFORE = (
     "--seed 70009",
     # a delayed registration marked a node's engine as down for ever
     "--failover --seed 4",
+    # a standby's node whose clock was ahead dated its copy too late
+    "--failover --seed 14",
 )
 
 

@@ -76,6 +76,7 @@ class Volumes:
         self.acknowledged: dict[str, int] = {}  # the number of writes, by lineage
         self.breaking: set[str] = set()  # the hosts on which many rounds break
         self.on_overwrite: Callable[[], None] = lambda: None  # called when a round begins to write
+        self._counted: set[str] = set()
         self._disks: dict[str, dict[str, Data]] = {}
         cluster.watch.on_operation = self._count
 
@@ -84,7 +85,9 @@ class Volumes:
         kind = "drain's move" if request.for_drain else request.kind.value
         what = f"{kind} {operation.step}" + ("" if failure is None else f", {failure.code}")
         self.cluster.note(f"{what}: {request.id} {request.names} to {request.target}")
-        if not operation.is_active:
+        # A correction of the time changes finished operations again.
+        if not operation.is_active and request.id not in self._counted:
+            self._counted.add(request.id)
             self.cluster.counts[f"volume: {what}"] += 1
 
     def on(self, host: Host) -> dict[str, Data]:

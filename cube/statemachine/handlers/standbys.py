@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -125,7 +126,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         if standby.failure is None:
             _announce(draft, standby, "failed", failure.code.value)
     elif body.copy is not None:
-        at_ms = max(0, min(body.copy.at_ms, draft.now_ms - body.age_ms))
+        at_ms = _good_until_ms(standby, body.copy.at_ms, draft.now_ms - body.age_ms)
         copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)
         after = msgspec.structs.replace(
             after, copy=copy, failure=None, failures=0, failed_failovers=0
@@ -138,6 +139,17 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
     else:
         _store(draft, standbys)
     return Done()
+
+
+def _good_until_ms(standby: Standby, claimed_ms: int, latest_ms: int) -> int:
+    """Return the time of a new copy, which cannot be after `latest_ms`.
+
+    A much later claim comes from a node that has missed a correction of the time. `latest_ms` is
+    too late by the record's delay, so all that is known then is that the copy is newer than the last.
+    """
+    if claimed_ms > latest_ms + TIME_OFF_MS:
+        claimed_ms = standby.assigned_at_ms if standby.copy is None else standby.copy.at_ms
+    return max(0, min(claimed_ms, latest_ms))
 
 
 def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Rejected | None:
