@@ -147,6 +147,14 @@ class DatabaseOwner(Owner):
                 self._oracle.requested.add(request.id)
                 await self._propose(request)
 
+    def follow_rollouts(self) -> Iterator[str]:
+        """Yield a message for each open rollout, and accept rollbacks, which clock jumps cause."""
+        for found in self.cluster.watch.state.jobs.values():
+            if found.deployment is not None and found.deployment.is_open:
+                yield f"the rollout of {found.name} is not over"
+            elif found.deployment is not None and found.deployment.rolls_back:
+                self._want(found.spec)
+
     async def start_stopped_jobs(self) -> None:
         for name in [name for name, spec in self.wanted.items() if spec is None]:
             await self._change_job(name)
@@ -219,6 +227,7 @@ async def _wait(cluster: Cluster, problems: Callable[[], Iterable[str]], until_s
 async def _settle(cluster: Cluster, oracle: Oracle, owner: DatabaseOwner) -> None:
     since_s = cluster.time.now_s
     await owner.start_stopped_jobs()
+    await _wait(cluster, owner.follow_rollouts, since_s + SETTLE_S)
     await settle(cluster, [owner], since_s + SETTLE_S)
     since_s = cluster.time.now_s
     await _wait(cluster, lambda: _unprotected(cluster, oracle, since_s), since_s + SETTLE_S)
