@@ -71,7 +71,7 @@ def _read_some(
             node = waiting.popleft()  # raises IndexError if another thread took the last one
             name = node.name
             if node.status in ("down", "left"):
-                disks[name] = Disk(problem=f"{name} is {node.status}; its volumes are not listed")
+                disks[name] = Disk(problem=f"{name} is {node.status}; its disk was not read")
                 continue
             try:
                 disks[name] = disk = Disk(items=client.node_volumes(name).items)

@@ -123,7 +123,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
     else:
         cause = f"{target} has not finished a round in time"
-        hint = "see cube volume ls for its size, and choose a longer standby interval"
+        hint = "if this lasts, choose a longer standby interval"
     if copy is None:
         return f"{cause}; there is no copy yet; {hint}"
     last = f"its copy is good until {format_time(copy.at_ms)}"

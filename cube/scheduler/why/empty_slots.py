@@ -203,7 +203,9 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             if wait.until_ms:
                 is_new = not any(number in view.slots for number in slots)
                 prefix = f"{count} {are} waiting, {left} at most"
-                prefix = prefix if is_new else f"{count} lost; replacements start within {left}"
+                if not is_new:  # with hints, the slots then go on to wait for their volumes
+                    ending = "the lease ends" if hints else "replacements start"
+                    prefix = f"{count} lost; {ending} within {left}"
                 summary = f"{prefix}: {detail}"
         case WaitCause.RETURNING:
             summary = (

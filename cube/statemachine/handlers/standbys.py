@@ -165,14 +165,20 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
     return None
 
 
-def count_failed_failover(draft: Draft, request: StartVolumeOperation, code: FailureCode) -> None:
+def count_failed_failover(draft: Draft, request: StartVolumeOperation, failure: VolumeFailure) -> None:
     """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
     standby = draft.storage.standby_of(request.source, request.names[0])
-    is_final = code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT)
-    if standby is not None and (is_final or request.is_automatic):
-        count = FAILOVER_ATTEMPTS_MAX if is_final else standby.failed_failovers + 1
-        after = msgspec.structs.replace(standby, failed_failovers=count)
-        _store(draft, [after if one is standby else one for one in draft.storage.standbys])
+    if standby is None:
+        return
+    count, copy = standby.failed_failovers + request.is_automatic, standby.copy
+    if failure.code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT):
+        count = FAILOVER_ATTEMPTS_MAX
+    if failure.code is FailureCode.NO_DATA and copy is not None:
+        # The volume was deleted by hand, so stop offering it as a reason to give up the home.
+        names = tuple(name for name in copy.names if name != failure.detail)
+        copy = msgspec.structs.replace(copy, names=names) if names else None
+    after = msgspec.structs.replace(standby, failed_failovers=count, copy=copy)
+    _store(draft, [after if one is standby else one for one in draft.storage.standbys])
 
 
 def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:

@@ -522,7 +522,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
             drop_backups(draft)
         _record_backup(draft, request, failure=failure)
     elif request.kind is OperationKind.FAILOVER:
-        count_failed_failover(draft, request, failure.code)
+        count_failed_failover(draft, request, failure)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
 
 

@@ -148,7 +148,7 @@ async def test_volume_commands_list_volumes_and_remove_only_unclaimed_ones() -> 
             ["data", "n1", "shop.db.0", "shop.db.0"],
             ["old", "n1", "–", "–"],
         ]
-        assert "n2 is down; its volumes are not listed" in notes
+        assert "n2 is down; its disk was not read" in notes
         assert "1 volume belongs to no job. next: cube volume rm NAME" in notes
         assert (await cube(api, "volume", "ls", "-o", "name"))[1].split() == ["data", "old"]
         code, _, err = await cube(api, "volume", "rm", "data")

@@ -118,6 +118,7 @@ async def test_target_gives_up_no_writes_unless_the_tasks_can_start(fault: str, 
     cluster.fence()
     await asyncio.sleep(A_WHILE_S)
     assert (cluster.result, cluster.state.storage.failovers) == (code, ())
+    assert (cluster.standby.copy is None) == (code == "no_data")
 
 
 @pytest.mark.parametrize(("label", "code"), [("shop", None), ("blog", FailureCode.NOT_ASSIGNED)])
