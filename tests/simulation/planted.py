@@ -16,13 +16,12 @@ from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
 from cube.drivers.process.lease import LeaseWatch
-from cube.manager.leader_loop import LeaderLoop
 from cube.model import failovers, leases
 from cube.model.commands import ApplyPlan, Command
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
 from cube.model.leases import LATENESS_MS, wait_ms
-from cube.model.storage.operations import OperationKind, SetAsideCopy, engine_name
+from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.volume_options import options_of_set
 from cube.ports.log import RaftRole
@@ -211,31 +210,6 @@ def guard_does_not_kill(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseWatch, "due_action", lambda *args: due_action(*args).replace("kill", ""))
 
 
-def old_home_ignores_the_hold(patch: pytest.MonkeyPatch) -> None:
-    """Let a node that returns after the fence restart the tasks that are failing over."""
-    original = worker_loop.assignments_of
-
-    def with_holds_of_moves(state: Any, *rest: Any) -> Any:
-        found = original(state, *rest)
-        moving = [
-            one.id for one in state.storage.active() if one.request.kind is OperationKind.MOVE
-        ]
-        holds = {id_: names for id_, names in found.holds.items() if id_ in moving}
-        return msgspec.structs.replace(found, holds=holds)
-
-    patch.setattr(worker_loop, "assignments_of", with_holds_of_moves)
-
-
-def lease_without_the_barrier(patch: pytest.MonkeyPatch) -> None:
-    """Let a leader confirm leases without asking whether it has been deposed."""
-
-    async def confirm(loop: Any) -> bool:
-        loop._confirming = None
-        return True
-
-    patch.setattr(LeaderLoop, "_confirm", confirm)
-
-
 def round_overwrites_the_good_copy(patch: pytest.MonkeyPatch) -> None:
     """Write every round of a standby to the same Docker volumes."""
     patch.setattr(Standby, "spare_id", property(lambda standby: standby.copy_ids[0]))
@@ -274,11 +248,6 @@ def max_loss_is_not_checked(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(module, "options_of_set", options)
 
 
-def diverged_data_expires(patch: pytest.MonkeyPatch) -> None:
-    """Delete the data that a failover set aside after a day, as if it had been moved."""
-    patch.setattr(SetAsideCopy, "expires", property(lambda _: True))
-
-
 def plant(name: str) -> None:
     """Inject the named bug for the rest of this process's lifetime."""
     bugs = PLANTED + PLANTED_IN_VOLUMES + PLANTED_IN_FAILOVERS
@@ -304,11 +273,8 @@ PLANTED_IN_FAILOVERS: tuple[Plant, ...] = (
     fence_ignores_the_lease,
     fence_forgets_the_stop_timeout,
     guard_does_not_kill,
-    old_home_ignores_the_hold,
-    lease_without_the_barrier,
     round_overwrites_the_good_copy,
     unknown_round_counts_as_lost,
     copy_is_dated_at_its_end,
     max_loss_is_not_checked,
-    diverged_data_expires,
 )

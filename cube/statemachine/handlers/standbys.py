@@ -165,7 +165,9 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
     return None
 
 
-def count_failed_failover(draft: Draft, request: StartVolumeOperation, failure: VolumeFailure) -> None:
+def count_failed_failover(
+    draft: Draft, request: StartVolumeOperation, failure: VolumeFailure
+) -> None:
     """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
     standby = draft.storage.standby_of(request.source, request.names[0])
     if standby is None:
