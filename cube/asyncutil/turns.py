@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import AsyncIterator
 
 
@@ -12,16 +13,19 @@ class Turns:
 
     At most `recent_max` pieces of work that began within the last `turn_s` seconds run at once.
     Work that takes longer makes way for the next, and then counts only towards `total_max`.
+    At most `owner_max` pieces of one owner run or are queued ahead of other owners' work.
     """
 
-    def __init__(self, *, recent_max: int, total_max: int, turn_s: float) -> None:
+    def __init__(self, *, recent_max: int, total_max: int, owner_max: int, turn_s: float) -> None:
         self._recent = asyncio.Semaphore(recent_max)
         self._total = asyncio.Semaphore(total_max)
-        self._turn_s = turn_s
+        self._owner_max, self._turn_s = owner_max, turn_s
+        self._shares = weakref.WeakValueDictionary[str, asyncio.Semaphore]()
 
     @contextlib.asynccontextmanager
-    async def take(self) -> AsyncIterator[None]:
-        async with self._total:
+    async def take(self, owner: str) -> AsyncIterator[None]:
+        share = self._shares.setdefault(owner, asyncio.Semaphore(self._owner_max))
+        async with share, self._total:
             await self._recent.acquire()
             with contextlib.ExitStack() as turn:
                 turn.callback(self._recent.release)

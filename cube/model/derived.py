@@ -6,10 +6,11 @@ import functools
 import weakref
 from collections.abc import Callable, Sequence
 from operator import is_
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, TypeVarTuple
 
 S = TypeVar("S")
 T = TypeVar("T")
+Parts = TypeVarTuple("Parts")
 
 
 class Derived(Generic[S, T]):
@@ -27,6 +28,23 @@ class Derived(Generic[S, T]):
         if cached is None or cached[0] is not source:
             cached = self._cached = (source, self._make(source))
         return cached[1]
+
+
+def once_per_change(make: Callable[[*Parts], T]) -> Callable[[*Parts], T]:
+    """Wrap `make` so that it is called again only when an argument is another object than before.
+
+    The arguments must be immutable, and callers must not modify the result.
+    """
+    latest: tuple[tuple[object, ...], T] | None = None
+
+    def cached(*parts: *Parts) -> T:
+        nonlocal latest
+        found = latest
+        if found is None or not are_same(found[0], parts):
+            found = latest = (parts, make(*parts))
+        return found[1]
+
+    return cached
 
 
 def once_per_object(make: Callable[[S], T]) -> Callable[[S], T]:

@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 
 from cube.model.cluster import ClusterState
+from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
 from cube.model.leases import wait_ms
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import SET_ASIDE_MAX, StartVolumeOperation
-from cube.model.storage.standbys import FAILOVERS_MAX, Failover, StandbyCopy
-from cube.model.volume_sets import VolumeSet, tasks_of_set
+from cube.model.security.apps import App, NameKind
+from cube.model.storage.operations import (
+    SET_ASIDE_MAX,
+    OperationKind,
+    SetAsideCopy,
+    StartVolumeOperation,
+)
+from cube.model.storage.standbys import (
+    APP_SET_ASIDE_MAX,
+    FAILOVERS_MAX,
+    OWNER_ACTIVE_FAILOVERS_MAX,
+    Failover,
+    StandbyCopy,
+)
+from cube.model.volume_sets import VolumeSet, app_of, owners_of_set, set_of, tasks_of_set
 
 
 class SetLeases(msgspec.Struct, frozen=True):
@@ -73,6 +88,27 @@ def failover_obstacle(
         return "an earlier failover has not been acknowledged"
     if len(state.storage.failovers) >= FAILOVERS_MAX:
         return "too many earlier failovers have not been acknowledged"
-    if sum(one.replaced_by is request.kind for one in state.storage.set_aside) >= SET_ASIDE_MAX:
+    if _diverged_by_app(state.storage.set_aside, state.apps).total() >= SET_ASIDE_MAX:
         return f"earlier failovers have set aside {SET_ASIDE_MAX} volumes; remove some of them"
+    return _exceeded_share(state, volume_set) if request.is_automatic else ""
+
+
+def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Describe the owner's limit that another automatic failover would exceed, or return ""."""
+    owners, storage = owners_of_set(state, volume_set), state.storage
+    requests = (one.request for one in storage.active() if one.request.is_automatic)
+    running = filter(None, (set_of(state, one.source, one.names[0]) for one in requests))
+    own = sum(not owners.isdisjoint(owners_of_set(state, one)) for one in running)
+    if own >= OWNER_ACTIVE_FAILOVERS_MAX:
+        return f"{OWNER_ACTIVE_FAILOVERS_MAX} failovers of its job or application are running"
+    by_app = _diverged_by_app(storage.set_aside, state.apps)
+    if sum(by_app[owner] for owner in owners) + len(volume_set.names) > APP_SET_ASIDE_MAX:
+        return f"its application's failovers may set aside {APP_SET_ASIDE_MAX} volumes; remove some"
     return ""
+
+
+@once_per_change
+def _diverged_by_app(set_aside: tuple[SetAsideCopy, ...], apps: dict[str, App]) -> Counter[str]:
+    """Count the volumes that failovers have set aside, by application. "" stands for none."""
+    names = (one.name for one in set_aside if one.replaced_by is OperationKind.FAILOVER)
+    return Counter(app_of(apps, NameKind.VOLUME.of(name)) for name in names)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
+from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.operations import (
     COPY_SEPARATOR,
@@ -131,10 +132,15 @@ def is_set_aside(state: ClusterState, node_id: NodeId, name: str) -> bool:
     return bool(nodes) and not nodes.isdisjoint(_on_same_host(state, node_id))
 
 
-def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:
+def everywhere_claims(state: ClusterState) -> Mapping[str, Set[str]]:
     """Map each volume name to the groups (`job.group`) that mount it and run on every node."""
+    return _everywhere_claims(state.jobs)
+
+
+@once_per_change
+def _everywhere_claims(jobs: Mapping[JobId, Job]) -> dict[str, set[str]]:
     claims: dict[str, set[str]] = {}
-    for job in state.jobs.values():
+    for job in jobs.values():
         for version in () if job.deleted else job.versions:
             for group_name, group in version.spec.groups.items():
                 for name in volumes_of(group) if version.spec.is_everywhere(group) else ():
@@ -185,12 +191,16 @@ def records_named(state: ClusterState, name: str) -> list[Volume]:
 
     The records are in no particular order.
     """
-    return [
-        volume
-        for job_volumes in state.volumes.values()
-        for volume in job_volumes.values()
-        if volume.name == name
-    ]
+    return list(_records_by_name(state.volumes).get(name, ()))
+
+
+@once_per_change
+def _records_by_name(volumes: Mapping[JobId, Mapping[str, Volume]]) -> dict[str, list[Volume]]:
+    by_name: dict[str, list[Volume]] = {}
+    for job_volumes in volumes.values():
+        for volume in job_volumes.values():
+            by_name.setdefault(volume.name, []).append(volume)
+    return by_name
 
 
 def volume_names_of(state: ClusterState, job_name: str) -> set[str]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.job import VolumeOptions
-from cube.model.security.apps import NameKind, owner_of
+from cube.model.derived import once_per_object
+from cube.model.job import JobSpec, VolumeOptions
+from cube.model.security.apps import NameKind
 from cube.model.standby_rules import standby_interval_ms
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, jobs_of_set, tasks_of_set
+from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, tasks_of_set
 
 DEFAULT_OPTIONS = VolumeOptions()
 
@@ -78,7 +79,7 @@ def before_commands(
 
 def borrowed_volumes(state: ClusterState, job: str, names: Iterable[str]) -> list[str]:
     """Return the volumes among `names` that the job's application may use but does not own."""
-    app = owner_of(state.apps, NameKind.JOB.of(job))
+    app = app_of(state.apps, NameKind.JOB.of(job))
     granted = state.apps[app].granted if app else ()
     return [name for name in names if NameKind.VOLUME.of(name) in granted]
 
@@ -98,9 +99,14 @@ def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> 
 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
     """Return the job's options for each named volume that it mounts from the volume set."""
-    mounted = {name for group in job.spec.groups.values() for name in volumes_of(group)}
+    mounted = _mounted_by(job.spec)
     names = [name for name in volume_set.named_volumes if name in mounted]
     return [job.spec.volumes.get(name, DEFAULT_OPTIONS) for name in names]
+
+
+@once_per_object
+def _mounted_by(spec: JobSpec) -> frozenset[str]:
+    return frozenset(name for group in spec.groups.values() for name in volumes_of(group))
 
 
 def _pause_max_ms(of_job: list[VolumeOptions]) -> int:

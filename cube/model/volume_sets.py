@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.ids import JobId, NodeId
+from cube.model.derived import once_per_change
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.launch import LaunchCopy
-from cube.model.security.apps import NameKind, owner_of
+from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import OperationKind, VolumeOperation
-from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX
+from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
 from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
 
@@ -33,24 +34,61 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
     records: tuple[Volume, ...]
 
     @property
+    def uses(self) -> tuple[str | SlotKey, ...]:
+        """Return the names and the slots, either of which ties a task to the set."""
+        return (*self.names, *self.slots)
+
+    @property
     def named_volumes(self) -> tuple[str, ...]:
         """Return `names` without the host directories."""
         return tuple(name for name in self.names if not name.startswith("/"))
 
 
+class _SetIndex:
+    """The volume sets of each node, which are found on first use.
+
+    The leader, the loops and the health checks look up every set again and again, so a lookup must
+    not read all records.
+    """
+
+    def __init__(
+        self, volumes: Mapping[JobId, Mapping[str, Volume]], jobs: Mapping[JobId, Job]
+    ) -> None:
+        self._jobs = jobs
+        self._records: dict[NodeId, list[Volume]] = {}
+        self._sets: dict[NodeId, dict[str | SlotKey, VolumeSet]] = {}
+        for records in volumes.values():
+            for record in records.values():
+                self._records.setdefault(record.node_id, []).append(record)
+
+    def by_use(self, node_id: NodeId) -> Mapping[str | SlotKey, VolumeSet]:
+        """Map each volume name and task slot on the node to its set."""
+        if node_id not in self._sets:
+            sets = _find_sets(node_id, self._records.get(node_id, ()), self._jobs)
+            self._sets[node_id] = {use: found for found in sets for use in found.uses}
+        return self._sets[node_id]
+
+
+_set_index = once_per_change(_SetIndex)
+
+
 def sets_on(state: ClusterState, node_id: NodeId) -> list[VolumeSet]:
     """Return the node's volume sets, sorted by name. The node may have been removed."""
+    by_use = _set_index(state.volumes, state.jobs).by_use(node_id)
+    return [found for use, found in by_use.items() if use == found.names[0]]
+
+
+def _find_sets(
+    node_id: NodeId, records: Iterable[Volume], jobs: Mapping[JobId, Job]
+) -> list[VolumeSet]:
     by_name: dict[str, list[Volume]] = {}
     links: dict[str | SlotKey, set[str | SlotKey]] = {}
-    for records in state.volumes.values():
-        for record in records.values():
-            if record.node_id != node_id:
-                continue
-            by_name.setdefault(record.name, []).append(record)
-            links.setdefault(record.name, set())
-            for slot in _slots_of(state, record):
-                links[record.name].add(slot)
-                links.setdefault(slot, set()).add(record.name)
+    for record in records:
+        by_name.setdefault(record.name, []).append(record)
+        links.setdefault(record.name, set())
+        for slot in _slots_of(jobs, record):
+            links[record.name].add(slot)
+            links.setdefault(slot, set()).add(record.name)
     sets = []
     seen: set[str | SlotKey] = set()
     for name in sorted(by_name):
@@ -76,15 +114,15 @@ def sets_on(state: ClusterState, node_id: NodeId) -> list[VolumeSet]:
 
 def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:
     """Return the volume set that contains this volume on the node, or None if it is unknown."""
-    return next((found for found in sets_on(state, node_id) if name in found.names), None)
+    return _set_index(state.volumes, state.jobs).by_use(node_id).get(name)
 
 
-def _slots_of(state: ClusterState, record: Volume) -> Iterator[SlotKey]:
+def _slots_of(jobs: Mapping[JobId, Job], record: Volume) -> Iterator[SlotKey]:
     """Yield the task slot that owns the volume, and the slots that share a network with it."""
     if record.is_for_all:
         return
     yield record.job_id, record.group, record.slot
-    job = state.jobs.get(record.job_id)
+    job = jobs.get(record.job_id)
     group = None if job is None else job.spec.groups.get(record.group)
     if job is not None and group is not None:
         owner = group.partner or record.group
@@ -98,17 +136,33 @@ def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
 
     These are the tasks on its node that fill one of its slots or mount one of its volumes.
     """
-    slots, names = set(volume_set.slots), set(volume_set.names)
-    tasks = []
-    for task in state.tasks_of_node(volume_set.node_id):
+    by_node = _task_index(state.tasks, state.jobs)
+    if volume_set.node_id not in by_node:
+        by_node[volume_set.node_id] = _tasks_by_use(state, volume_set.node_id)
+    by_use = by_node[volume_set.node_id]
+    ids = {id_ for use in volume_set.uses for id_ in by_use.get(use, ())}
+    return [state.tasks[id_] for id_ in sorted(ids)]
+
+
+@once_per_change
+def _task_index(
+    _tasks: Mapping[TaskId, Task], _jobs: Mapping[JobId, Job]
+) -> dict[NodeId, dict[str | SlotKey, list[TaskId]]]:
+    """Return a cache of _tasks_by_use for each node, which is emptied when tasks or jobs change."""
+    return {}
+
+
+def _tasks_by_use(state: ClusterState, node_id: NodeId) -> dict[str | SlotKey, list[TaskId]]:
+    by_use: dict[str | SlotKey, list[TaskId]] = {}
+    for task in state.tasks_of_node(node_id):
         job = state.jobs.get(task.job_id)
         if task.released or job is None:
             continue
         group = job.group_of(task)
-        is_user = group is not None and not names.isdisjoint(volumes_of(group))
-        if is_user or (job.volumes_id, task.group, task.slot) in slots:
-            tasks.append(task)
-    return tasks
+        by_use.setdefault((job.volumes_id, task.group, task.slot), []).append(task.id)
+        for name in () if group is None else volumes_of(group):
+            by_use.setdefault(name, []).append(task.id)
+    return by_use
 
 
 def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
@@ -122,35 +176,58 @@ def owners_of_set(state: ClusterState, volume_set: VolumeSet) -> set[str]:
 
     A job that belongs to no application is listed as `job=NAME`.
     """
-    return {_owner_of_record(state, record) for record in volume_set.records}
+    return {_owner_of_record(state.apps, record) for record in volume_set.records}
 
 
-def _owner_of_record(state: ClusterState, record: Volume) -> str:
+def app_of(apps: dict[str, App], name: str) -> str:
+    """Return the application that owns a `KIND=VALUE` name, or "". Repeated calls are fast."""
+    return _owners(apps).get(name, "")
+
+
+_owners = once_per_change(owners)
+
+
+def _owner_of_record(apps: dict[str, App], record: Volume) -> str:
     job = NameKind.JOB.of(record.job)
-    return owner_of(state.apps, job) or job
+    return app_of(apps, job) or job
+
+
+def standby_owner(state: ClusterState, standby: Standby) -> str:
+    """Return the owner whose share of a node's rounds the standby uses. See owners_of_set."""
+    volume_set = set_of(state, standby.source, standby.names[0])
+    return "" if volume_set is None else min(owners_of_set(state, volume_set))
 
 
 def standby_limit(state: ClusterState, volume_set: VolumeSet) -> str:
     """Describe the limit that a new standby for the volume set would exceed, or return ""."""
-    others = [
-        (one.source, one.names[0])
-        for one in state.storage.standbys
-        if one.source != volume_set.node_id or not set(one.names) <= set(volume_set.names)
-    ]
-    if len(others) >= STANDBYS_MAX:
+    storage = state.storage
+    found = (storage.standby_of(volume_set.node_id, name) for name in volume_set.names)
+    replaced = {one.id for one in found if one and set(one.names) <= set(volume_set.names)}
+    others = len(storage.standbys) - len(replaced)
+    if others >= STANDBYS_MAX:
         return f"the cluster has {STANDBYS_MAX} standbys"
-    if len(others) < OWNER_STANDBYS_MAX:
+    if others < OWNER_STANDBYS_MAX:
         return ""
-    owners = owners_of_set(state, volume_set)
-    own = {
-        (record.node_id, record.name)
-        for records in state.volumes.values()
-        for record in records.values()
-        if _owner_of_record(state, record) in owners
-    }
-    if len(own.intersection(others)) >= OWNER_STANDBYS_MAX:
+    by_owner = _standbys_by_owner(storage.standbys, state.volumes, state.apps)
+    own = set[str]().union(*(by_owner.get(one, ()) for one in owners_of_set(state, volume_set)))
+    if len(own - replaced) >= OWNER_STANDBYS_MAX:
         return f"its job or application has {OWNER_STANDBYS_MAX} standbys"
     return ""
+
+
+@once_per_change
+def _standbys_by_owner(
+    standbys: tuple[Standby, ...],
+    volumes: Mapping[JobId, Mapping[str, Volume]],
+    apps: dict[str, App],
+) -> dict[str, set[str]]:
+    ids = {(one.source, one.names[0]): one.id for one in standbys}
+    by_owner: dict[str, set[str]] = {}
+    for records in volumes.values():
+        for record in records.values():
+            if id_ := ids.get((record.node_id, record.name)):
+                by_owner.setdefault(_owner_of_record(apps, record), set()).add(id_)
+    return by_owner
 
 
 def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOperation, VolumeSet]]:
@@ -169,19 +246,24 @@ def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOpe
 
 def may_freeze(state: ClusterState, task: Task) -> bool:
     """Return True if a running backup or a standby may freeze the task."""
-    storage = state.storage
-    copied = [one.names for one in storage.standbys if one.source == task.node_id]
-    copied += [
-        operation.request.names
+    storage, job = state.storage, state.jobs.get(task.job_id)
+    backed_up = {
+        name
         for operation in storage.active()
         if (operation.request.kind, operation.request.source)
         == (OperationKind.BACKUP, task.node_id)
-    ]
-    names = {name for of_set in copied for name in of_set}
-    return bool(names) and any(
-        task in tasks_of_set(state, volume_set)
-        for volume_set in sets_on(state, task.node_id)
-        if not names.isdisjoint(volume_set.names)
+        for name in operation.request.names
+    }
+    if job is None or not (backed_up or storage.standbys):
+        return False
+    index, group = _set_index(state.volumes, state.jobs), job.group_of(task)
+    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot)]
+    uses += () if group is None else volumes_of(group)
+    sets = {found.names[0]: found for use in uses if (found := index.by_use(task.node_id).get(use))}
+    return any(
+        name in backed_up or storage.standby_of(task.node_id, name)
+        for volume_set in sets.values()
+        for name in volume_set.names
     )
 
 

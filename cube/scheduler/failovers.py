@@ -117,6 +117,8 @@ def next_step(
         for volume_set in sets_on(state, node_id):
             if (copy := usable_copy(state, volume_set)) is None:
                 continue
+            if silent_ms[node_id] < options_of_set(state, volume_set).failover_after_ms:
+                continue  # much cheaper than the outlook, and this runs many times a second
             outlook = failover_outlook(state, volume_set, now_ms, silent_ms[node_id])
             if outlook.blocker is None and outlook.at_ms <= now_ms:
                 return _request(volume_set, copy.node_id, seed)

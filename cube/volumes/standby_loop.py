@@ -24,7 +24,7 @@ from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import tasks_of_set
+from cube.model.volume_sets import standby_owner, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeDisk
@@ -74,7 +74,10 @@ class StandbyLoop:
         self._clock, self._propose = clock, propose
         self._disk, self._transfer, self._pull_image = disk, transfer, pull_image
         self._turns = Turns(
-            recent_max=rounds.RECENT_ROUNDS_MAX, total_max=rounds.ROUNDS_MAX, turn_s=rounds.TURN_S
+            recent_max=rounds.RECENT_ROUNDS_MAX,
+            total_max=rounds.ROUNDS_MAX,
+            owner_max=rounds.OWNER_ROUNDS_MAX,
+            turn_s=rounds.TURN_S,
         )
         self._pulling = asyncio.Semaphore(rounds.RECENT_ROUNDS_MAX)
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -207,7 +210,7 @@ class StandbyLoop:
         number, began_ms = standby.round + 1, self._clock.monotonic_ms()
         requests, pace.requests = pace.requests, []
         try:
-            async with self._turns.take():
+            async with self._turns.take(standby_owner(self._states.state, standby)):
                 record = await self._fill(standby, connect(standby))
         except VolumeFailed as error:
             failure = VolumeFailure(error.failure.code, error.failure.detail[:DETAIL_CHARS_MAX])

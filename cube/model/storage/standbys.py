@@ -20,6 +20,9 @@ ACKNOWLEDGED_FAILOVERS_MAX = 50
 FAILOVERS_MAX = (
     2_000  # no failover starts beyond this, because unacknowledged ones are never dropped
 )
+# Automatic failovers leave most of ACTIVE_OPERATIONS_MAX and SET_ASIDE_MAX to other applications.
+OWNER_ACTIVE_FAILOVERS_MAX = 20
+APP_SET_ASIDE_MAX = 1_000
 FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     OperationKind,
@@ -49,8 +50,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 
     def standby_of(self, node_id: NodeId, name: str) -> Standby | None:
         """Return the standby of the named volume on this node, if it has one."""
-        found = (one for one in self.standbys if one.source == node_id and name in one.names)
-        return next(found, None)
+        return _standbys_by_volume(self.standbys).get((node_id, name))
 
     def failover_of(self, standby: Standby) -> VolumeOperation | None:
         """Return the active failover of one of the standby's volumes, if there is one."""
@@ -80,6 +80,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
             if operation.step is OperationStep.HOLDING and operation.request.source == node_id
             for name in operation.request.names
         )
+
+
+@once_per_change
+def _standbys_by_volume(standbys: tuple[Standby, ...]) -> dict[tuple[NodeId, str], Standby]:
+    return {(one.source, name): one for one in standbys for name in one.names}
 
 
 NO_STORAGE = Storage()

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,10 @@ class Freeze:
 
 
 class Freezer:
-    """A helper that freezes this node's containers, one volume set at a time.
+    """A helper that freezes this node's containers.
+
+    A freeze waits only for those that share a container with it, because a job chooses how long its
+    own freeze may last.
 
     The file `journal` lists the containers while they are frozen, so that a restarted agent can
     thaw them if the guard process died too. Containers that were already paused stay paused.
@@ -49,7 +52,8 @@ class Freezer:
     def __init__(self, toolbox: Toolbox, journal: Path) -> None:
         self._toolbox = toolbox
         self._journal = journal
-        self._lock = asyncio.Lock()
+        self._lock = asyncio.Lock()  # held while thawing leftovers or claiming containers
+        self._claims: dict[str, asyncio.Event] = {}  # by container; set when its freeze has ended
         self._keepers = 0
         self._idle_guard: Process | None = None
 
@@ -80,9 +84,8 @@ class Freezer:
         meanwhile.
         """
         find = partial(self._users, volumes, tasks)
-        async with self._lock, contextlib.AsyncExitStack() as stack:
-            await self._thaw_listed()
-            users = await self._toolbox.call(find)
+        async with contextlib.AsyncExitStack() as stack:
+            users = await self._claim(stack, find)
             running = tuple(id_ for id_, (status, _) in users.items() if status == "running")
             guard = await self._start_guard(stack, running, limit_ms) if running else None
             too_long = VolumeFailed(FailureCode.FREEZE_TOO_LONG, str(limit_ms))
@@ -98,18 +101,39 @@ class Freezer:
             if guard is not None:
                 _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
                 freeze.duration_ms = round((time.monotonic() - began_s) * 1000)
-                self._journal.unlink(missing_ok=True)
-                self._idle_guard = guard if self._keepers else None
+                self._unlist(running)
+                if self._keepers and self._idle_guard is None:
+                    self._idle_guard = guard
             if after != {id_: ("paused", started) for id_, (_, started) in users.items()}:
                 raise VolumeFailed(FailureCode.UNSTEADY)
+
+    async def _claim(
+        self, stack: contextlib.AsyncExitStack, find: Callable[[Client], Users]
+    ) -> Users:
+        """Wait until no other freeze has one of the containers, and keep them until `stack` ends."""
+        while True:
+            async with self._lock:
+                claims = dict(self._claims)  # a freeze that ends meanwhile outdates the statuses
+                await self._thaw_listed()
+                users = await self._toolbox.call(find)
+                other = next((claims[id_] for id_ in users if id_ in claims), None)
+                if other is None:
+                    ended = asyncio.Event()
+                    self._claims |= dict.fromkeys(users, ended)
+                    stack.callback(self._release, ended)
+                    return users
+            await other.wait()
+
+    def _release(self, ended: asyncio.Event) -> None:
+        self._claims = {id_: event for id_, event in self._claims.items() if event is not ended}
+        ended.set()
 
     async def _start_guard(
         self, stack: contextlib.AsyncExitStack, containers: tuple[str, ...], limit_ms: int
     ) -> Process:
         guard, self._idle_guard = self._idle_guard, None
         try:
-            # The journal needs no fsync, because no container is frozen after a reboot.
-            self._journal.write_text("\n".join(containers))
+            self._write_journal([*self._listed(), *containers])
             if guard is None or guard.returncode is not None:
                 guard = await asyncio.create_subprocess_exec(
                     *(sys.executable, "-P", "-m", freeze_guard.__name__),
@@ -119,10 +143,11 @@ class Freezer:
                     start_new_session=True,
                 )
         except OSError as error:
-            self._idle_guard = guard
+            if guard is not None and guard.returncode is None:
+                self._idle_guard = guard
             detail = f"cannot start the guard of the freeze: {error.strerror}"
             raise VolumeFailed(FailureCode.ENGINE, detail) from None
-        stack.push_async_callback(self._end_guard, guard)
+        stack.push_async_callback(self._end_guard, guard, containers)
         where = self._toolbox.engine.where
         host = "" if where.get("tls") else str(where.get("base_url") or "")
         order = msgspec.json.encode(freeze_guard.Order(host, containers, limit_ms))
@@ -130,19 +155,38 @@ class Freezer:
             raise VolumeFailed(FailureCode.ENGINE, "the guard of the freeze did not start")
         return guard
 
-    async def _end_guard(self, guard: Process) -> None:
+    async def _end_guard(self, guard: Process, containers: Collection[str]) -> None:
         if guard is not self._idle_guard:
             await _stop(guard)
-            await self._thaw_listed()
+            await self._thaw([one for one in self._listed() if one in containers])
 
     async def _thaw_listed(self) -> None:
-        try:
-            containers = self._journal.read_text(errors="replace").split()
-        except OSError:
-            return
-        for container in filter(CONTAINER_ID.fullmatch, containers):
+        await self._thaw([one for one in self._listed() if one not in self._claims])
+
+    async def _thaw(self, containers: Collection[str]) -> None:
+        for container in containers:
             await self._toolbox.call(partial(freeze_guard.thaw, container=container))
-        self._journal.unlink(missing_ok=True)
+        self._unlist(containers)
+
+    def _listed(self) -> list[str]:
+        try:
+            words = self._journal.read_text(errors="replace").split()
+        except OSError:
+            return []
+        return list(filter(CONTAINER_ID.fullmatch, words))
+
+    def _unlist(self, containers: Collection[str]) -> None:
+        if not (others := [one for one in self._listed() if one not in containers]):
+            self._journal.unlink(missing_ok=True)
+        elif containers:
+            with contextlib.suppress(OSError):  # thawing a container again does no harm
+                self._write_journal(others)
+
+    def _write_journal(self, containers: Collection[str]) -> None:
+        # The journal needs no fsync, because no container is frozen after a reboot.
+        new = self._journal.with_suffix(".new")
+        new.write_text("\n".join(containers))
+        new.replace(self._journal)
 
     def _users(self, volumes: Collection[str], tasks: Collection[TaskId], client: Client) -> Users:
         users = {}

@@ -13,7 +13,7 @@ from cube.model.ids import TaskId
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, tasks_of_set
+from cube.model.volume_sets import VolumeSet, standby_owner, tasks_of_set
 from cube.volumes.adapters.staging import EngineStaging, Stage
 from cube.volumes.adapters.tool_shell import output_of
 from cube.volumes.adapters.toolbox import Toolbox
@@ -60,15 +60,19 @@ class StandbySession:
             case t.BeginPass(is_final=False):
                 await stage.rest()
                 await self._let_tasks_start()
-                async with self._turns.take():
+                async with self._turn():
                     await stage.copy_live()
                 return t.Reply()
             case t.Freeze(copy_id) if copy_id in self._standby.copy_ids:
-                return await self._freeze(stage, self._standby.copy_ids.index(copy_id))
+                async with self._turn():
+                    return await self._freeze(stage, self._standby.copy_ids.index(copy_id))
             case t.Send(only_changed):
                 return await self._send(stage, only_changed=only_changed)
             case _:
                 raise VolumeFailed(FailureCode.TRANSFER, "invalid request for a standby")
+
+    def _turn(self) -> contextlib.AbstractAsyncContextManager[None]:
+        return self._turns.take(standby_owner(self._states.state, self._standby))
 
     async def _let_tasks_start(self) -> None:
         state = self._states.state

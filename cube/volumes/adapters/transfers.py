@@ -20,7 +20,7 @@ from cube.model.storage.standbys import STANDBYS_MAX, Standby
 from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeTransfer
 from cube.volumes.adapters.transfer_sockets import TransferTls, accept
-from cube.volumes.core.standby_rounds import RECENT_ROUNDS_MAX, ROUNDS_MAX, TURN_S
+from cube.volumes.core.standby_rounds import OWNER_ROUNDS_MAX, RECENT_ROUNDS_MAX, ROUNDS_MAX, TURN_S
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.staging import EngineStaging
@@ -50,7 +50,12 @@ class Transfers:
     ) -> None:
         self._node_id, self._states, self._tls, self._toolbox = node_id, states, tls, toolbox
         self._staging = staging
-        self._turns = Turns(recent_max=RECENT_ROUNDS_MAX, total_max=ROUNDS_MAX, turn_s=TURN_S)
+        self._turns = Turns(
+            recent_max=RECENT_ROUNDS_MAX,
+            total_max=ROUNDS_MAX,
+            owner_max=OWNER_ROUNDS_MAX,
+            turn_s=TURN_S,
+        )
         self._tasks: set[asyncio.Task[None]] = set()
         self._served: list[str] = []
         self.wait_until_held: Callable[[str], Awaitable[None]] | None = None

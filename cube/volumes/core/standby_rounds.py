@@ -13,6 +13,7 @@ from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of
 # The limits on a node's concurrent rounds, in each of its two roles (see asyncutil.turns.Turns).
 RECENT_ROUNDS_MAX = 2
 ROUNDS_MAX = 8
+OWNER_ROUNDS_MAX = 3  # of one application, or of a job without one
 TURN_S = 5.0
 FROZEN_PERCENT_MAX = 20  # rounds are delayed, so that tasks are frozen for at most this share
 RETRY_MS_MIN = 2_000

@@ -184,6 +184,24 @@ async def test_freeze_pauses_affected_containers_and_thaw_skips_already_paused_o
     assert list(map(node.status, containers)) == ["running", "running", "running", "paused"]
 
 
+async def test_freeze_waits_only_for_freezes_of_the_same_containers(node: BackupRig) -> None:
+    slow, other = node.start(), node.start(task="other")
+
+    async def freeze(task: str) -> list[str]:
+        async with node.freezer.frozen((), [TaskId(task)], PATIENCE_MS):
+            return sorted(node.journal.read_text().split())
+
+    async with node.freezer.frozen((), TASKS, PATIENCE_MS):
+        same = asyncio.create_task(freeze("task"))
+        async with asyncio.timeout(30):
+            assert await freeze("other") == sorted([slow, other])
+        assert (node.status(slow), node.status(other)) == ("paused", "running")
+        assert node.journal.read_text().split() == [slow]
+        assert not same.done()
+    assert await same == [slow]
+    assert not node.journal.exists()
+
+
 @pytest.mark.parametrize("event", ["start", "kill", "unpause"])
 async def test_freeze_fails_when_a_container_changes(node: BackupRig, event: str) -> None:
     container = node.start()

@@ -206,12 +206,12 @@ async def test_copy_is_not_overwritten_while_it_is_read() -> None:
 
 @virtual
 async def test_long_work_gives_up_its_turn_but_counts_towards_the_total() -> None:
-    turns, began = Turns(recent_max=1, total_max=2, turn_s=5), list[int]()
+    turns, began = Turns(recent_max=1, total_max=2, owner_max=4, turn_s=5), list[int]()
     time = asyncio.get_running_loop().time
     start = time()
 
     async def work(seconds: float) -> None:
-        async with turns.take():
+        async with turns.take("shop"):
             began.append(round(time() - start))
             await asyncio.sleep(seconds)
 

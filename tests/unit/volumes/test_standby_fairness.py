@@ -1,0 +1,139 @@
+"""Tests that one application's standbys neither stall an agent nor crowd out other applications."""
+
+from __future__ import annotations
+
+import asyncio
+import cProfile
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec
+from cube.model.outcome import Done
+from cube.model.resources import Resources
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.storage.operations import OperationKind, SetAsideCopy
+from cube.model.storage.standbys import AssignStandby, Standby
+from cube.model.task import Task
+from cube.model.volume_sets import may_freeze, sets_on
+from cube.scheduler.failovers import Blocker, failover_outlook, next_step
+from cube.scheduler.standbys import next_change
+from cube.volumes.standby_loop import StandbyLoop
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.standbys import FakeStandbyTransfer, FakeVolumeDisk
+from tests.support.builders import job
+from tests.support.failovers import AUTOMATIC, StandbyCluster, database
+from tests.support.virtual_time import VirtualClock
+from tests.support.volume_operations import start
+from tests.unit.volumes.test_move_loops import virtual
+
+
+def crowd(count: int) -> JobSpec:
+    """Return the job "crowd", each of whose groups has a volume that sorts before "data"."""
+    names = [f"crowd{number}" for number in range(count)]
+    groups = {name: database(name, resources=Resources(1, 0, 0)).groups["g"] for name in names}
+    return job("crowd", groups, volumes=dict.fromkeys(names, AUTOMATIC))
+
+
+def crowded(count: int) -> StandbyCluster:
+    """Return a cluster in which "db" and all groups of "crowd" have standbys from "a" to "b"."""
+    cluster, spec = StandbyCluster(), crowd(count)
+    cluster.submit(spec)
+    for name in spec.groups:
+        cluster.assign("crowd", name, [0], "a")
+    home, target = cluster.node("a"), cluster.node("b")
+    for number, name in enumerate(spec.groups):
+        standby = AssignStandby(id=f"id{number:04}", source=home, target=target, names=(name,))
+        assert cluster.do(standby) == Done()
+        assert cluster.round() == Done()
+    return cluster
+
+
+def check_health(cluster: StandbyCluster) -> object:
+    return [may_freeze(cluster.state, task) for task in cluster.state.tasks.values()]
+
+
+def assign(cluster: StandbyCluster) -> object:
+    return next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed")
+
+
+def wait_to_fail_over(cluster: StandbyCluster) -> object:
+    silent_ms = {cluster.node("a"): 6_000}
+    return next_step(cluster.state, cluster.now_ms, cluster.term, "seed", silent_ms)
+
+
+@pytest.mark.parametrize("work", [check_health, assign, wait_to_fail_over])
+def test_periodic_work_grows_only_in_proportion_to_the_standbys(
+    work: Callable[[StandbyCluster], object],
+) -> None:
+    calls = []
+    for count in (15, 60):
+        cluster = crowded(count)
+        if work is wait_to_fail_over:
+            cluster.down("a")
+        with cProfile.Profile() as profile:
+            work(cluster)
+        calls.append(sum(entry.callcount for entry in profile.getstats()))
+    assert calls[1] < 5 * calls[0]
+
+
+def test_one_owner_cannot_use_up_the_operations_with_automatic_failovers() -> None:
+    cluster = crowded(22)
+    cluster.down("a")
+    silent_ms = {cluster.node("a"): 60_000}
+    cluster.now_ms += 55_000
+    while step := next_step(
+        cluster.state, cluster.now_ms, cluster.term, str(cluster.state.index), silent_ms
+    ):
+        assert cluster.do(step) == Done()
+    started = [one.request.names[0] for one in cluster.state.storage.active()]
+    assert (len(started), started[-1]) == (21, "data")
+    assert start(cluster, "failover", "a", "b", ("crowd9",)) == Done()
+
+
+def test_one_application_cannot_use_up_the_records_of_data_that_was_set_aside() -> None:
+    cluster = crowded(1)
+    cluster.do(ChangeApp("crowd", AppAction.ASSIGN, ("volume=crowd0",)))
+    cluster.do(ChangeApp("crowd", AppAction.GRANT, ("registry=local", "network=crowd")))
+    assert cluster.do(ChangeApp("crowd", AppAction.ASSIGN, ("job=crowd",))) == Done()
+    cluster.down("a")
+    kind, home = OperationKind.FAILOVER, cluster.node("a")
+    copy = SetAsideCopy(node_id=home, name="crowd0", copy_id="old", replaced_by=kind, at_ms=0)
+    for count, blocker in ((999, None), (1_000, Blocker.REFUSED)):
+        storage = replace(cluster.state.storage, set_aside=(copy,) * count)
+        state = replace(cluster.state, storage=storage)
+        outlooks = [failover_outlook(state, one, cluster.now_ms) for one in sets_on(state, home)]
+        assert [one.blocker for one in outlooks] == [blocker, None]
+
+
+@virtual
+async def test_slow_rounds_of_one_owner_do_not_make_other_standbys_miss_theirs() -> None:
+    cluster, disk, caught_up = crowded(12), FakeVolumeDisk(), asyncio.Event()
+    standbys = cluster.state.storage.standbys
+    source = FakeVolumeDisk({one.names[0]: {"table": b"rows"} for one in standbys})
+    caught_up.set()
+
+    def transfer(standby: Standby) -> FakeStandbyTransfer:
+        fill_s = 1 if standby.names == ("data",) else 3_600
+        return FakeStandbyTransfer(standby, source, disk, fill_s=fill_s)
+
+    async def pull_image(state: ClusterState, task: Task) -> None:
+        pass
+
+    loop = StandbyLoop(
+        node_id=cluster.node("b"),
+        states=cluster,
+        caught_up=caught_up,
+        clock=VirtualClock(),
+        propose=FakeCluster(cluster, "b", "b").propose,
+        disk=lambda: disk,
+        transfer=transfer,
+        pull_image=pull_image,
+    )
+    running = asyncio.create_task(loop.run())
+    await asyncio.sleep(120)
+    running.cancel()
+    await asyncio.wait({running})
+    assert cluster.state.storage.standbys[0].round >= 10
