@@ -290,6 +290,8 @@ def _let_shell_reap(process: psutil.Process) -> None:
                 if process.status() == psutil.STATUS_ZOMBIE:
                     return
                 time.sleep(STOP_POLL_S)
+        case _:
+            pass
 
 
 def _wait_stopped(process: psutil.Process) -> None:
