@@ -25,7 +25,7 @@ BUGS = {
     "node-renews-its-own-lease": (
         "cube/cluster/heartbeats.py",
         "await leases.ask_here()",
-        "await leases.ask_here() or self._log_index()",
+        "await leases.ask_here() or 1",  # an index that every node has applied
     ),
 }
 
