@@ -126,7 +126,7 @@ def test_file_system_on_a_device_is_storage_that_a_new_task_waits_for() -> None:
 def test_backup_options_of_network_volume_are_rejected() -> None:
     file = project(NFS, web=["data:/a"])
     file["volumes"]["data"]["x-cube"] = {"backup": "1h"}
-    assert "neither backs up" in errors(file)["volumes.data.x-cube"]
+    assert "does not back up, move or copy" in errors(file)["volumes.data.x-cube"]
 
 
 def test_tmpfs_options_are_kept() -> None:
