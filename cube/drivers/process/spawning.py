@@ -20,7 +20,7 @@ SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal
 
 
 def spawn(
-    order: bytes, out: int, err: int, label: str, stdin: int | None = None, code: str = BOOTSTRAP
+    order: bytes, out: int, err: int, label: str, stdin: int | None = None, code: str = ""
 ) -> int:
     """Spawn a supervisor in a new POSIX session and return its pid.
 
@@ -34,7 +34,7 @@ def spawn(
         _write_all(order_fd, order)
         return os.posix_spawn(
             sys.executable,
-            [sys.executable, "-I", "-S", "-c", code, PACKAGE_ROOT, label],
+            [sys.executable, "-I", "-S", "-c", code or BOOTSTRAP, PACKAGE_ROOT, label],
             {},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),
