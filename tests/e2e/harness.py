@@ -36,6 +36,8 @@ from tests.support.ports import free_ports, task_port_range
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
 WAIT_S = 60.0  # The timeout is generous because a heavily loaded machine is slow.
+POLL_S_MIN, POLL_S_MAX = 0.05, 0.5
+POLL_DELAY_SHARE = 0.05  # between those limits, polling prolongs a wait by at most this share
 LOG_TAIL_LINES = 40  # lines of each agent's log to show on failure
 # timeout for fetching an agent's status for a failure message; a paused agent never responds
 STATUS_TIMEOUT_S = 1.0
@@ -52,7 +54,8 @@ def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -
 
     On timeout, raise AssertionError with `what` as the description of the condition.
     """
-    deadline = time.monotonic() + timeout_s
+    began_at = time.monotonic()
+    deadline = began_at + timeout_s
     while True:
         started_at = time.monotonic()
         value = condition()
@@ -61,8 +64,10 @@ def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -
         now = time.monotonic()
         if now > deadline:
             raise AssertionError(f"not within {timeout_s:g} s: {what}; last seen: {value!r}")
-        # Sleep at least as long as the check took, to keep polling below 50% of one CPU.
-        time.sleep(max(0.05, now - started_at))
+        # Polling takes CPU time from the agents. Sleep at least as long as the check took, and poll
+        # less often during a long wait.
+        backoff_s = min((now - began_at) * POLL_DELAY_SHARE, POLL_S_MAX)
+        time.sleep(max(POLL_S_MIN, backoff_s, now - started_at))
 
 
 @dataclass
