@@ -46,8 +46,13 @@ TREE_MAX = 1_000  # maximum processes scanned
 STOP_POLLS, STOP_POLL_S = 100, 0.005
 PAUSE_POLL_S = 1.0  # how often to check whether a running command's container is frozen
 PAUSE_POLLS_MAX = 120  # a freeze extends a command's deadline by at most this many polls
-# A script that does nothing more once its only command has died, as most health checks do.
-_SINGLE_COMMAND = re.compile(r"[^;&|`(\n]*(\|\| *exit( \d+)? *)?")
+# A command with its arguments and redirections, but without substitutions or negation.
+_COMMAND = r"""(?:[^;&|`(!\n'"\\]|(?<=>)&|\\.|'[^']*'|"(?:[^"`$\\]|\$(?!\()|\\.)*")+"""
+# A script that does nothing more once its running command has died, as most health checks do:
+# `A && B | C || exit 1`, in which all parts but one are optional.
+_ENDS_ON_FAILURE = re.compile(
+    rf"(?:{_COMMAND}&&)*{_COMMAND}(?:\|{_COMMAND})*(?:\|\| *exit(?: \d+)? *)?"
+)
 
 # All input must reach the command, so use detach keys that are never typed (the default is ^P ^Q).
 # The engine reports the keys for each exec, so they also identify the execs that an agent started.
@@ -258,6 +263,17 @@ def kill_tree(pid: int) -> None:
     Each process is stopped before its children are listed, because children cannot be found once
     their parent is dead. This function blocks and may raise PermissionError.
     """
+    if _kill_descendants(pid):
+        with contextlib.suppress(psutil.Error):
+            _let_shell_reap(psutil.Process(pid))
+        # A command may have succeeded just before it was killed, so the shell started the next.
+        _kill_descendants(pid)
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+
+
+def _kill_descendants(pid: int) -> bool:
+    """Stop a process and kill its descendants. Return True if it had any."""
     tree = [pid]
     stopped = 0
     while stopped < min(len(tree), TREE_MAX):
@@ -270,11 +286,7 @@ def kill_tree(pid: int) -> None:
     for victim in tree[1:]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(victim, signal.SIGKILL)
-    with contextlib.suppress(psutil.Error):
-        if len(tree) > 1:
-            _let_shell_reap(psutil.Process(pid))
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)
+    return len(tree) > 1
 
 
 def _let_shell_reap(process: psutil.Process) -> None:
@@ -284,7 +296,7 @@ def _let_shell_reap(process: psutil.Process) -> None:
     takes the command for a crashed backend, and drops all of its connections.
     """
     match process.cmdline():
-        case [shell, "-c", script] if shell.endswith("sh") and _SINGLE_COMMAND.fullmatch(script):
+        case [shell, "-c", script] if shell.endswith("sh") and _ENDS_ON_FAILURE.fullmatch(script):
             process.resume()
             for _ in range(STOP_POLLS):
                 if process.status() == psutil.STATUS_ZOMBIE:

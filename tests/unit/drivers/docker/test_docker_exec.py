@@ -59,7 +59,20 @@ def kill_all(mark: str) -> None:
 
 @pytest.mark.parametrize(
     ("script", "exit_code"),
-    [("yes || exit 7", 7), ("yes; exit 7", -9), ("yes || true", -9), ("yes\nexit 7", -9)],
+    [
+        ("yes || exit 7", 7),
+        ("yes 3>&1 || exit 7", 7),
+        ("yes | cat || exit 7", 7),
+        ("true && yes && echo more || exit 7", 7),
+        ("yes 'select 1;' \"count(*)\" || exit 7", 7),
+        ("yes; exit 7", -9),
+        ("yes || true", -9),
+        ("yes\nexit 7", -9),
+        ("! yes && exit 7", -9),
+        ("yes & wait; exit 7", -9),
+        ("yes \\'; exit 7 \\'", -9),
+        ("yes | cat && exit 7", -9),
+    ],
 )
 def test_shell_reaps_its_killed_command_only_if_it_has_nothing_else_to_run(
     script: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
