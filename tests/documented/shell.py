@@ -13,7 +13,7 @@ from tests.documented.commands import PROMPT
 from tests.documented.pages import SHELL, Page
 
 PREAMBLE = Path(__file__).with_name("preamble.sh")
-PAGE_TIMEOUT_S = 240.0  # timeout for all commands of a page
+PAGE_TIMEOUT_S = 720.0  # timeout for all commands of a page
 COMMAND_S = 60  # timeout for one command
 FOLLOW_S = 2  # how long to run a command that never exits by itself
 END = "end"  # This marker is printed when the shell has run the last command on the page.

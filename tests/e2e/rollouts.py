@@ -54,9 +54,11 @@ def load_of(cluster: TestCluster) -> Load:
 
 
 @contextlib.contextmanager
-def docker_nodes(directory: Path, host: str, count: int) -> Iterator[TestCluster]:
+def docker_nodes(
+    directory: Path, host: str, count: int, **environment: str
+) -> Iterator[TestCluster]:
     """Yield a cluster of `count` nodes that share one Docker Engine, then clean it up."""
-    cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_HOST": host})
+    cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_HOST": host, **environment})
     try:
         cluster.form(count)
         wait_for("every node's engine answers", lambda: docker_ready(cluster))

@@ -18,7 +18,7 @@ from tests.e2e.harness import Json
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 
 NODES = 3
 

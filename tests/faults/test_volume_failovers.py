@@ -33,7 +33,6 @@ OLD, NEW = Server("bank", 1, "data", 100), Server("bank", 2, "data.cube-a", 200)
 @pytest.mark.e2e
 @pytest.mark.root
 @pytest.mark.docker
-@pytest.mark.timeout(600)
 def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Path) -> None:
     with networked(3, CUBE_CLUSTER_NODE_GRACE="5s") as cluster:
         team = Team(cluster, tmp_path)

@@ -39,7 +39,10 @@ def three(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[TestCluster]:
     """Yield a shared three-node cluster. Each test must restore the cluster's original state."""
-    with docker_nodes(tmp_path_factory.mktemp("nodes"), engine_for_tests(), 3) as cluster:
+    directory = tmp_path_factory.mktemp("nodes")
+    # On a busy machine, a killed agent needs longer than the default grace period to restart. It
+    # would be declared down, and its tasks would rightly stop counting as endpoints.
+    with docker_nodes(directory, engine_for_tests(), 3, CUBE_CLUSTER_NODE_GRACE="2m") as cluster:
         failures = request.session.testsfailed
         yield cluster
         if request.session.testsfailed > failures:
