@@ -33,8 +33,9 @@ class FailoverRunner:
         present = await self._disk().names()
         state, request = operation.state, operation.request
         volume_set = find_set(state, request)
-        copy = usable_copy(state, volume_set)
+        if (copy := usable_copy(state, volume_set)) is None:
+            raise VolumeFailed(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy
         for name in request.names:
-            if copy is None or engine_name(name, copy.copy_id) not in present:
+            if engine_name(name, copy.copy_id) not in present:
                 raise VolumeFailed(FailureCode.NO_DATA, name)
         check_target(state, volume_set, request)

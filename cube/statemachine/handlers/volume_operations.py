@@ -370,7 +370,7 @@ def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFa
     if volume_set is None or not _matches(request, volume_set):
         return VolumeFailure(FailureCode.JOB_CHANGED)
     if is_failover and usable_copy(state, volume_set) is None:
-        return VolumeFailure(FailureCode.NO_DATA, request.names[0])
+        return VolumeFailure(FailureCode.JOB_CHANGED)  # NO_DATA would forget an intact copy
     target = state.nodes[request.target]
     if not target.accepts_tasks:
         return VolumeFailure(FailureCode.TARGET_UNFIT, Obstacle.NOT_READY.value)

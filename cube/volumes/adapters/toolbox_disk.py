@@ -9,7 +9,7 @@ import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
-from cube.drivers.docker.storage.volumes import VOLUMES_MAX, delete_volume
+from cube.drivers.docker.storage.volumes import delete_volume
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.volumes import VolumeUsage
@@ -33,7 +33,8 @@ class EngineVolumeDisk:
     async def names(self) -> list[str]:
         label = f"{LABEL_CLUSTER}={self._toolbox.cluster_id}"
         found = await self._toolbox.call(lambda client: client.volumes(filters={"label": label}))
-        return sorted(str(volume["Name"]) for volume in found.get("Volumes") or ())[:VOLUMES_MAX]
+        # The list must be complete, because a standby's copy that is not in it counts as deleted.
+        return sorted(str(volume["Name"]) for volume in found.get("Volumes") or ())
 
     async def usage(self, name: str) -> VolumeUsage | None:
         tool = Tool(

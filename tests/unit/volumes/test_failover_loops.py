@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import cast
 
 import msgspec
@@ -12,12 +13,15 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import JobId, NodeId
+from cube.model.job import DockerOptions, JobSpec, MountSpec, MountType
 from cube.model.lifecycle import GossipStatus
 from cube.model.security.apps import App
 from cube.model.storage.operations import FailureCode, OperationKind, OperationStep
 from cube.model.storage.standbys import AssignStandby, RecordStandbyRound, StandbyCopy
 from cube.model.task import Task
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.adapters.toolbox import Toolbox
+from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.core.owners import access_failure
 from cube.volumes.failovers import FailoverRunner
 from cube.volumes.node_loops import VolumeLoops
@@ -119,6 +123,48 @@ async def test_target_gives_up_no_writes_unless_the_tasks_can_start(fault: str, 
     await asyncio.sleep(A_WHILE_S)
     assert (cluster.result, cluster.state.storage.failovers) == (code, ())
     assert (cluster.standby.copy is None) == (code == "no_data")
+
+
+@pytest.mark.parametrize(
+    ("noticed_by", "source"), [("target", "cache"), ("target", "/srv"), ("fence", "/srv")]
+)
+@virtual
+async def test_set_that_grows_during_a_failover_keeps_its_good_copy(
+    noticed_by: str, source: str
+) -> None:
+    def spec(network_mode: str) -> JobSpec:
+        kind = MountType.BIND if source.startswith("/") else MountType.VOLUME
+        db = database()
+        other = msgspec.structs.replace(
+            db.groups["g"],
+            mounts=(MountSpec(kind, "/other", source, create=kind is MountType.BIND),),
+            docker=DockerOptions(network_mode=network_mode),
+        )
+        return msgspec.structs.replace(db, groups={**db.groups, "other": other})
+
+    cluster = StandbyCluster(spec(""))
+    good = cluster.standby.copy
+    cluster.down("a")
+    start(cluster, "failover", "a", "b")
+    cluster.submit(spec("group:g"))
+    assert set(cluster.volume_set().names) == {"data", source}
+    if noticed_by == "fence":
+        cluster.fence()
+    else:
+        Agent(cluster)
+        await asyncio.sleep(A_WHILE_S)
+    assert (cluster.result, cluster.standby.copy) == ("job_changed", good)
+
+
+@virtual
+async def test_other_volumes_cannot_crowd_a_standbys_copy_out_of_the_list() -> None:
+    names = [GOOD, *(f"aa{number}" for number in range(20_000))]
+
+    async def call(_request: object) -> object:
+        return {"Volumes": [{"Name": name} for name in names]}
+
+    toolbox = cast("Toolbox", SimpleNamespace(cluster_id="c", call=call))
+    assert GOOD in await EngineVolumeDisk(toolbox).names()
 
 
 @pytest.mark.parametrize(("label", "code"), [("shop", None), ("blog", FailureCode.NOT_ASSIGNED)])
