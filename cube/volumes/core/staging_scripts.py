@@ -50,8 +50,8 @@ done
 _DROP = f"""
 find /staging ! -type d ! -type f -delete && cd /staging && xargs -0 -r rm -rf -- <{NOTES}/changed &&
     cd /volumes || exit
-total=$(du -c --block-size=1 --files0-from={NOTES}/changed 2>/dev/null |
-    grep -a '^[0-9]*.total$' | cut -f1 | sort -n -r | head -n 1)
+total=$(du -0 -c --block-size=1 --files0-from={NOTES}/changed 2>/dev/null |
+    grep -azx '[0-9]*.total' | tr -dc 0-9)
 echo "${{total:-0}}"
 set -- /staging
 {FREE}
