@@ -21,7 +21,12 @@ NO_ENGINE = "no engine"  # the status of any container while nothing listens at 
 
 
 def _is_member(pid: int, container: str) -> bool:
-    return container in read_text(f"/proc/{pid}/cgroup")
+    """Return True if the process is in or below a cgroup such as ID or docker-ID.scope."""
+    cgroups = read_text(f"/proc/{pid}/cgroup")
+    if not container or container not in cgroups:
+        return False
+    names = (name.removesuffix(".scope") for name in cgroups.replace("\n", "/").split("/"))
+    return any(name.replace(":", "-").rpartition("-")[2] == container for name in names)
 
 
 def processes_of(container: str) -> list[int]:
