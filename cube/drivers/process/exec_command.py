@@ -8,6 +8,7 @@ import signal
 
 from cube.drivers.process.processes import ProcessWatch, drain_pipe, read_pipe
 from cube.drivers.process.spawning import spawn
+from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.model.launch import ExecResult
 
 OUTPUT_BYTES = 4096  # maximum output kept, for stdout and stderr combined
@@ -21,7 +22,7 @@ async def run_exec(order: bytes, timeout_ms: int, label: str) -> ExecResult:
     """
     read_fd, write_fd = os.pipe()
     try:
-        pid = spawn(order, write_fd, write_fd, label)
+        pid = spawn(BOOTSTRAP, order, write_fd, write_fd, label)
         watch = ProcessWatch(os.pidfd_open(pid), lambda: None)
     except OSError:
         os.close(read_fd)

@@ -15,6 +15,7 @@ from cube.drivers.process.host import start_time
 from cube.drivers.process.orders import exec_order
 from cube.drivers.process.processes import ProcessWatch, signal_session
 from cube.drivers.process.spawning import spawn
+from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.drivers.process.wire import Order
 from cube.model.sessions import ExecOrder, ExecOutput
 from cube.ports.session import CLOSE_GRACE_MS
@@ -43,7 +44,7 @@ def _on_terminal(packed: bytes, task_order: Order, order: ExecOrder, label: str)
         _set_size(slave, order.rows, order.columns)
         if task_order.get("uid"):
             os.fchown(slave, int(task_order["uid"][0]), -1)
-        pid = spawn(packed, slave, slave, label, slave)
+        pid = spawn(BOOTSTRAP, packed, slave, slave, label, slave)
     except OSError:
         os.close(master)
         raise
@@ -58,7 +59,7 @@ def _on_pipes(packed: bytes, label: str) -> ProcessSession:
         with contextlib.suppress(OSError):  # the host limits pipe memory per user
             fcntl.fcntl(pipe[0], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     try:
-        pid = spawn(packed, output_fds[1], errs[1], label, ins[0])
+        pid = spawn(BOOTSTRAP, packed, output_fds[1], errs[1], label, ins[0])
     except OSError:
         for fd in (ins[1], output_fds[0], errs[0]):
             os.close(fd)

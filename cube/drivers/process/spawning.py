@@ -9,7 +9,6 @@ from pathlib import Path
 
 import cube
 from cube.drivers.process.command import STDIN_FD
-from cube.drivers.process.supervisor import BOOTSTRAP
 
 # Resolved at import, so that upgrading the package does not change the code that a running agent
 # spawns.
@@ -19,14 +18,12 @@ PACKAGE_ROOT = str(Path(cube.__file__).parent.parent)
 SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
 
-def spawn(
-    order: bytes, out: int, err: int, label: str, stdin: int | None = None, code: str = ""
-) -> int:
-    """Spawn a supervisor in a new POSIX session and return its pid.
+def spawn(code: str, order: bytes, out: int, err: int, label: str, stdin: int | None = None) -> int:
+    """Run the Python `code` of a supervisor or guard in a new POSIX session, and return its pid.
 
     The caller must reap the child with a ProcessWatch. The child inherits only four descriptors:
     the launch order (0), `out` (1), `err` (2) and `stdin` (3). `label` appears in the host's
-    process list. `code` selects a program other than the supervisor.
+    process list.
     """
     order_fd = os.memfd_create("cube-order")
     stdin_actions = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
@@ -34,7 +31,7 @@ def spawn(
         _write_all(order_fd, order)
         return os.posix_spawn(
             sys.executable,
-            [sys.executable, "-I", "-S", "-c", code or BOOTSTRAP, PACKAGE_ROOT, label],
+            [sys.executable, "-I", "-S", "-c", code, PACKAGE_ROOT, label],
             {},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),

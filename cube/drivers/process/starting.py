@@ -16,6 +16,7 @@ from cube.drivers.process.failures import permanent
 from cube.drivers.process.orders import signal_number
 from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.spawning import spawn
+from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.drivers.process.users import ROOT, User, own_user, user_of
 from cube.drivers.process.wire import pack
 from cube.drivers.task_files import TRAVERSE_GROUP, TRAVERSE_OWNER, TaskFiles
@@ -128,7 +129,7 @@ def spawn_supervisor(attempts: Attempts, launch: Launch, order: bytes, status_fd
     path = attempts.paths(launch.task_id).attempt(launch.attempt) / "supervisor.log"
     log_fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
-        return spawn(order, status_fd, log_fd, f"{launch.task_name}#{launch.attempt}")
+        return spawn(BOOTSTRAP, order, status_fd, log_fd, f"{launch.task_name}#{launch.attempt}")
     finally:
         os.close(log_fd)
 

@@ -435,7 +435,7 @@ async def test_supervisor_startup_failure_is_reported_with_its_message(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = plain_rig
-    monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", "raise SystemExit('no luck')")
+    monkeypatch.setattr("cube.drivers.process.starting.BOOTSTRAP", "raise SystemExit('no luck')")
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(rig.launch(new_task_id()))
     assert (failed.value.code, failed.value.transient) == ("supervisor_failed", True)

@@ -255,7 +255,7 @@ async def test_task_does_not_inherit_oom_score_of_its_supervisor(
     # Raise the supervisor's OOM score, because lowering it would require privileges.
     setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
-    monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", bootstrap)
+    monkeypatch.setattr("cube.drivers.process.starting.BOOTSTRAP", bootstrap)
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
     assert await output_of(rig, launch) == "999\n", "it has reserved nothing"
 

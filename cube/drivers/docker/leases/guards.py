@@ -192,7 +192,7 @@ class Guards:
                 stack.callback(os.close, reader)
                 try:
                     order, label = self._order(task_id, watched.attempt), f"guard of {task_id}"
-                    pid = spawn(order, writer, null, label, self._renewals, guard.BOOTSTRAP)
+                    pid = spawn(guard.BOOTSTRAP, order, writer, null, label, self._renewals)
                 finally:
                     os.close(writer)
                 process = watched.process = ProcessWatch(os.pidfd_open(pid), self._on_exit)
