@@ -44,6 +44,7 @@ EMPTY = {
     "Restarts": "there were none",
     "Tasks without a node": "all have one",
     "Last backup": "there is none",
+    "Age of standbys": "there are none",
 }
 
 

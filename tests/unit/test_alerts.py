@@ -272,3 +272,7 @@ def test_grafana_dashboard_uses_the_selected_data_source() -> None:
         assert panel["datasource"] == chosen
         for target in panel["targets"]:
             assert target["datasource"] == chosen and '{cluster=~"$cluster"' in target["expr"]
+
+
+def test_grafana_dashboard_shows_the_age_of_standbys() -> None:
+    assert "cube_volume_standby_age_seconds" in (ALERTS.parent / "grafana.json").read_text()
