@@ -44,9 +44,10 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
     note(f"failing over {what}, to {copy}")
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"failed over {what}")
+    reference = plan.volumes[0] + (f"@{plan.target}" if "@" in name else "")
     note(
         f"failed over {what}; writes after {utc_time(plan.good_until)} were abandoned, and "
-        f"{plan.source} may still have them. next: cube volume ack {plan.volumes[0]}"
+        f"{plan.source} may still have them. next: cube volume ack {reference}"
     )
 
 
@@ -55,11 +56,12 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
 def volume_ack(settings: Settings, name: str) -> None:
     """Acknowledge the loss of a volume's failover, which ends its warning.
 
-    Until then, the volume does not fail over automatically again. No data is deleted.
+    Until then, the volume does not fail over automatically again. No data is deleted. Use
+    VOLUME@NODE if several nodes have a volume of that name.
     """
     with explaining(f"cannot acknowledge the failover of volume {name}"):
         acknowledged = settings.client.acknowledge_failovers(name)
     print_json_result(settings, acknowledged)
     for failover in acknowledged.items:
         note(f"acknowledged: {failover.summary}")
-    note(f"next: cube volume history {name.partition('@')[0]}")
+    note(f"next: cube volume history {name}")

@@ -16,7 +16,7 @@ from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
 from cube.model.units import format_duration, format_time
-from cube.model.volume_claims import node_name, volume_reference
+from cube.model.volume_claims import node_name, records_named, volume_reference
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, standby_limit
 
@@ -138,6 +138,14 @@ def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failov
     volume = name, state.storage.data_of(node_id, name).series
     failovers = state.storage.failovers
     return [one for one in failovers if volume in zip(one.names, one.series, strict=False)]
+
+
+def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:
+    """Return the node that now has the failover's volume, or its target if the volume is gone."""
+    series = dict(zip(failover.names, failover.series, strict=False)).get(name)
+    nodes = {record.node_id for record in records_named(state, name)}
+    homes = (one for one in nodes if state.storage.data_of(one, name).series == series)
+    return min(homes, default=failover.target)
 
 
 def describe_loss(failover: Failover) -> str:

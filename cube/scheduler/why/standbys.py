@@ -8,12 +8,13 @@ from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_failover,
     describe_problem,
+    present_home,
     watched_sets,
 )
 from cube.model.failovers import is_gone
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.units import format_duration, format_time
-from cube.model.volume_claims import WARNINGS_MAX
+from cube.model.volume_claims import WARNINGS_MAX, volume_reference
 from cube.scheduler.failovers import Blocker, failover_outlook
 
 _BLOCKERS = {
@@ -69,7 +70,7 @@ def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -
     why = _BLOCKERS[outlook.blocker].format(
         detail=outlook.detail,
         max_loss=format_duration(watched.options.max_loss_ms),
-        name=watched.volume_set.names[0],
+        name=watched.reference(state),
     )
     return f"Cube does not fail over by itself, because {why}"
 
@@ -106,10 +107,12 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
         for one, outlook in waiting[:WARNINGS_MAX]
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
-    warnings += [
-        f"{describe_failover(one)}; to dismiss this: cube volume ack {one.names[0]}"
-        for one in unseen[:WARNINGS_MAX]
-    ]
+    for failover in unseen[:WARNINGS_MAX]:
+        name = failover.names[0]
+        reference = volume_reference(state, present_home(state, failover, name), name)
+        warnings.append(
+            f"{describe_failover(failover)}; to dismiss this: cube volume ack {reference}"
+        )
     warnings += troubled[:WARNINGS_MAX]
     if more := len(waiting) + len(unseen) + len(troubled) - len(warnings):
         warnings.append(f"{more} more standbys or failovers need attention; see cube volume ls")

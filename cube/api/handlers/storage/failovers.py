@@ -6,16 +6,17 @@ from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.handlers.storage import plans
-from cube.api.handlers.storage.lookup import find_volume
+from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_standbys import present_home
 from cube.model.failovers import is_gone, leases_of_set, usable_copy
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
-from cube.model.storage.standbys import AcknowledgeFailover, StandbyCopy
+from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_time, listed
 from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
-from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name
+from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
 from cube.model.volume_sets import VolumeSet
 
 
@@ -121,6 +122,26 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     return tuple(lines)
 
 
+def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]:
+    """Return the failovers of one volume, which may have been removed since.
+
+    Raise Problem if the name is ambiguous, or `node` has no such volume.
+    """
+    homes = [
+        (one, present_home(state, one, name))
+        for one in state.storage.failovers
+        if name in one.names
+    ]
+    if not homes:
+        return []
+    nodes = {one.node_id for one in records_named(state, name) if not one.is_retired}
+    nodes |= {home for one, home in homes if not one.is_acknowledged}
+    if node or not nodes:  # a removed volume's acknowledged failovers make no name ambiguous
+        nodes |= {home for _, home in homes}
+    chosen = choose_node(name, node, {one: node_name(state, one, name) for one in nodes})
+    return [one for one, home in homes if home == chosen]
+
+
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
     """Acknowledge the loss of a volume's failovers, which ends their warnings.
 
@@ -128,17 +149,11 @@ async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
     """
     data = await read_empty_body(call)
     await call.catch_up()
-    # The volume itself may have been removed since.
     name, _, node = call.path("volume").partition("@")
-    found = [
-        one
-        for one in call.state.storage.failovers
-        if name in one.names
-        and node in ("", one.source, one.source_name, one.target, one.target_name)
-    ]
+    found = _find_failovers(call.state, name, node)
     if not found:
         _ = find_volume(call.state, call.path("volume"))
-        hint = f"cube volume history {name}"
+        hint = f"cube volume history {call.path('volume')}"
         raise Problem("not_found", f"volume {name} has not failed over", hint=hint)
     unseen = [one.id for one in found if not one.is_acknowledged]
     for id_ in unseen[:-1]:  # the request's key can identify only one command

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import CANDIDATES_MAX, shown
@@ -10,6 +10,7 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import set_aside_view
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_set_aside
+from cube.model.ids import NodeId
 from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.repository import ADDRESS_EXAMPLE
 from cube.model.volume_claims import all_volumes, node_name, records_named
@@ -44,6 +45,17 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     if not node:  # a volume that no job mounts any more does not make the name ambiguous
         records = [record for record in records if not record.is_retired] or records
     places = {record.node_id: node_name(state, record.node_id, name) for record in records}
+    node_id = choose_node(name, node, places)
+    volume_set = set_of(state, node_id, name)
+    assert volume_set is not None, "every record belongs to a set"
+    return state.storage.data_of(node_id, name), volume_set
+
+
+def choose_node(name: str, node: str, places: Mapping[NodeId, str]) -> NodeId:
+    """Return the id of `node`, or of the only node with the volume if `node` is empty.
+
+    `places` has the names of the nodes with the volume. Raise Problem unless exactly one matches.
+    """
     matches = [node_id for node_id, place in places.items() if node in ("", place, node_id)]
     if len(matches) != 1:
         # A new node may have the name of a removed one.
@@ -55,9 +67,7 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
         if matches:
             raise Problem("ambiguous", f"{len(matches)} nodes have a volume {name}", hint=hint)
         raise Problem("not_found", f"there is no volume {name} on {shown(node)}", hint=hint)
-    volume_set = set_of(state, matches[0], name)
-    assert volume_set is not None, "every record belongs to a set"
-    return state.storage.data_of(matches[0], name), volume_set
+    return matches[0]
 
 
 def find_set_aside(state: ClusterState, reference: str, node: str) -> SetAsideCopy | None:

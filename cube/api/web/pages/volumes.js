@@ -117,7 +117,7 @@ function Standby({ volume: { standby } }) {
 function Failovers({ volumes }) {
   const waiting = volumes.filter((one) => one.standby?.outlook);
   const unseen = [...Map.groupBy(volumes.filter((one) => one.failover), (one) => one.failover.id).values()].map(([first]) => first);
-  const acknowledge = (one) => act("The failover was acknowledged.", () => api.post(`/v1/volumes/${encodeURIComponent(one.name)}@${one.failover.target}/ack`));
+  const acknowledge = (one) => act("The failover was acknowledged.", () => api.post(`/v1/volumes/${encodeURIComponent(one.name)}@${one.node_id}/ack`));
   return waiting.length + unseen.length > 0 && html`<${Panel} title="Failovers" id="failovers"><div class="wide"><table class="stack"><tbody>
     ${waiting.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td><td class="whole">${one.standby.outlook}</td><td></td></tr>`)}
     ${unseen.map((one) => html`<tr key=${one.failover.id}><td><code>${one.name}</code></td><td class="whole">${one.failover.summary}</td>
