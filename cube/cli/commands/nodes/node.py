@@ -203,14 +203,17 @@ def node_rm(
     client = settings.client
     view = client.node(name)
     losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
+    last_copies, spare_copies = _standby_warnings(client, view)
+    losses += last_copies
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
     is_forced = compromised and client.settings().feature_level >= OWNERSHIP
     if is_forced:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
-    # Ask for confirmation only if the node can be removed. The API refuses to remove a live node.
-    if consequences and (compromised or view.status in ("down", "left")):
+    # The API refuses to remove a ready node, so do not ask then. It may remove a suspect one, which
+    # is how a dead node is shown when too many have failed at once.
+    if consequences and (compromised or view.status != "ready"):
         confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, view.id) if compromised else []
     changed = client.remove_node(name, compromised=is_forced)
@@ -218,7 +221,7 @@ def node_rm(
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
     note(f"removed {changed.name}{settings.at_cluster}")
-    for line in losses if yes else ():
+    for line in [*(losses if yes else ()), *spare_copies]:
         note(line)
     if not compromised:
         if client.scheme == "https":
@@ -248,6 +251,24 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     count = plural(len(owners), "volume")
     loss = f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
     return [loss, effect, *restore_hints(volumes)]
+
+
+def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[str]]:
+    """Return warnings about the standby copies on a node: the irreplaceable ones, and the others."""
+    last, spare = set[str](), set[str]()
+    for volume in client.volumes():
+        if volume.standby is not None and volume.standby.copy_node == node.name:
+            names = spare if volume.node_status == "ready" else last
+            names.add(f"{volume.name}@{volume.node_name}")
+
+    def lines(names: set[str], effect: str) -> list[str]:
+        which = listed(sorted(names), VOLUMES_NAMED_MAX)
+        return [f"this gives up the standby's copy of {which}; {effect}"] if names else []
+
+    return (
+        lines(last, "the volume's own node is not ready, so this may be the only copy"),
+        lines(spare, "Cube makes a new one if another host can take it"),
+    )
 
 
 def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
