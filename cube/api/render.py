@@ -193,7 +193,7 @@ def node_view(
         name=node.name,
         http_address=node.facts.http_address,
         status=node.status.value,
-        status_reason=restarting(until_ms, now_ms) if until_ms else reworded(node.status_reason),
+        status_reason=restarting(until_ms, now_ms) if until_ms else reworded(node.display_reason),
         back_within=max(0, until_ms - now_ms) / 1000 if until_ms else None,
         eligible=node.eligible,
         draining=node.drain_deadline_ms is not None,

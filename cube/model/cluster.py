@@ -20,7 +20,7 @@ from cube.model.images.references import digest_in
 from cube.model.images.repository import Repository, split_own
 from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy, Protocol, same_container
 from cube.model.launch import DriverInfo
-from cube.model.lifecycle import BRAKED, NodeStatus, TaskState
+from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.ingress import IngressSettings
@@ -38,6 +38,7 @@ from cube.model.storage.volumes import Volume, volume_key
 from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
 from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
+from cube.model.units import format_time
 
 # number of command outcomes remembered; more than any client can have in flight
 OUTCOMES_MAX = 10_000
@@ -144,6 +145,13 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def display_status(self) -> str:
         return "restarting" if self.restarting_until_ms else self.status.value
+
+    @property
+    def display_reason(self) -> str:
+        """Return status_reason, without the length of a silence that is no longer updated."""
+        if self.status is NodeStatus.DOWN and self.status_reason.startswith(SILENT_FOR):
+            return f"no heartbeat; marked down at {format_time(self.status_at_ms)}"
+        return self.status_reason
 
     @property
     def may_be_removed(self) -> bool:

@@ -64,6 +64,8 @@ VOLUME_HELD = TaskReason.VOLUME_HELD
 NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED, VOLUME_HELD})
 
 
+# The start of the status_reason of a silent node. The length of the silence follows.
+SILENT_FOR = "no heartbeat for"
 # The status_reason of a node that reported a running task while it was marked as down.
 REVIVED = "it was down, and its tasks run"
 # The status_reason of a node that was not marked as down only because too many nodes failed at

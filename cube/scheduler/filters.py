@@ -81,7 +81,7 @@ def status(context: Context, node: Node) -> Reason | None:
     if node.restarting_until_ms:
         description = restarting(node.restarting_until_ms, context.now_ms)
         return Reason(Obstacle.NOT_READY, f"node is {description}", "ready", "restarting")
-    why = f" ({node.status_reason})" if node.status_reason else ""
+    why = f" ({node.display_reason})" if node.status_reason else ""
     return Reason(
         Obstacle.NOT_READY, f"node is {node.status.value}{why}", "ready", node.status.value
     )

@@ -32,7 +32,7 @@ import msgspec
 from cube.model.cluster import Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
-from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
+from cube.model.lifecycle import BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
 NODE_GRACE_MS = 5_000  # the default of `node_grace`
@@ -222,11 +222,11 @@ class Liveness:
             return node.status, node.status_reason
         grace_ms = max(self._grace_ms, HEARD_BY_GOSSIP_ONLY_MS) if is_alive else self._grace_ms
         if silent_ms >= grace_ms:
-            return NodeStatus.DOWN, f"no heartbeat for {format_duration(silent_ms)}"
+            return NodeStatus.DOWN, f"{SILENT_FOR} {format_duration(silent_ms)}"
         if gossip_status not in (GossipStatus.ALIVE, None):
             return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
         if silent_ms > self._gap_ms:
-            return NodeStatus.SUSPECT, f"no heartbeat for {format_duration(silent_ms)}"
+            return NodeStatus.SUSPECT, f"{SILENT_FOR} {format_duration(silent_ms)}"
         return node.status, node.status_reason  # too early to decide, so keep the current status
 
     def _apply_brake(
