@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_failures import describe_failure, describe_missing_set_aside
 from cube.model.diagnostics.volume_standbys import WatchedSet, describe_failover, describe_problem
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
+    FailureCode,
     OperationKind,
     SetAsideCopy,
     VolumeData,
@@ -43,6 +44,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         name = request.set_aside + ORIGINAL_SUFFIX * (request.set_aside == name)
     kind = request.kind
     why = None if failure is None else describe_failure(failure, kind, name, target, options)
+    if request.set_aside and failure is not None and failure.code is FailureCode.NO_DATA:
+        why = describe_missing_set_aside(name, request.set_aside, target)
     return OperationView(
         id=request.id,
         kind=kind.value,

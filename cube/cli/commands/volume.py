@@ -6,6 +6,7 @@ A volume is deleted only when a user requests it.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 
 import click
 
@@ -14,6 +15,7 @@ from cube.cli.commands import volume_data, volume_failover
 from cube.cli.commands.volume_list import read_disks, volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
+from cube.cli.errors import to_command_error
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
@@ -45,14 +47,35 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
     client = settings.client
     node_name = node_name or _node_with_volume(settings, name)
     where = f"{node_name}{settings.at_cluster}"
-    if not yes and (owner := _owner(client, node_name, name)):
+    with _reaching(node_name, name):
+        owner = "" if yes else _owner(client, node_name, name)
+    if owner:
         what = f"volume {name} on {node_name} belongs to {owner}"
         raise CommandError(CONFLICT, what, hint=release_hint(owner))
     action = f"permanently delete volume {name} on {where} with all its contents"
     confirm(action, () if yes else _diverged_warnings(client, node_name, name), yes=yes)
-    removed = client.remove_volume(node_name, name)
+    with _reaching(node_name, name):
+        removed = client.remove_volume(node_name, name)
     print_json_result(settings, removed)
     note(f"deleted volume {name} on {node_name}. next: cube volume ls")
+
+
+@contextlib.contextmanager
+def _reaching(node: str, name: str) -> Iterator[None]:
+    """Explain that a volume cannot be deleted while its node is unreachable."""
+    try:
+        yield
+    except ApiProblem as problem:
+        error = to_command_error(problem)
+        if error is None or problem.code != "node_unreachable":
+            raise
+        raise CommandError(
+            error.code,
+            f"cannot delete volume {name} on {node}",
+            error.what,
+            f"the same command when {node} is back\n"
+            f"cube node rm {node}    (if it is permanently down; its disk is not erased)",
+        ) from None
 
 
 def _diverged_warnings(client: Client, node: str, name: str) -> list[str]:
@@ -74,9 +97,12 @@ def _is_called(item: NodeVolumeView, name: str) -> bool:
     return is_by_id or (item.reference or item.name) == name
 
 
-def _nodes_with_volume(settings: Settings, name: str, owned: list[VolumeView]) -> list[str]:
-    """Return the sorted names of the nodes that have the volume, whether or not they respond.
+def _nodes_with_volume(
+    settings: Settings, name: str, owned: list[VolumeView]
+) -> tuple[list[str], bool]:
+    """Return the sorted names of the nodes that have the volume, and True if all disks were read.
 
+    A node that does not respond is included if the cluster has a record of its volume.
     Nodes on one host may share an engine, so a copy that they all list counts only once.
     """
     client = settings.client
@@ -93,7 +119,7 @@ def _nodes_with_volume(settings: Settings, name: str, owned: list[VolumeView]) -
         for item in disks[node.name].items:
             if _is_called(item, name):
                 holders.setdefault((node.http_address.rpartition(":")[0], item.name), node.name)
-    return sorted(places.union(holders.values()))
+    return sorted(places.union(holders.values())), not any(one.problem for one in disks.values())
 
 
 def _node_with_volume(settings: Settings, name: str) -> str:
@@ -102,7 +128,7 @@ def _node_with_volume(settings: Settings, name: str) -> str:
     Raise CommandError if the volume does not exist, was lost, or exists on several nodes.
     """
     owned = [item for item in settings.client.volumes() if item.name == name]
-    places = _nodes_with_volume(settings, name, owned)
+    places, is_complete = _nodes_with_volume(settings, name, owned)
     if len(places) == 1:
         return places[0]
     if len(places) > 1:
@@ -114,7 +140,8 @@ def _node_with_volume(settings: Settings, name: str) -> str:
     if owned:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")
-    raise CommandError(NOT_FOUND, f"there is no volume {name}", hint="cube volume ls")
+    where = "" if is_complete else " on the nodes that responded"
+    raise CommandError(NOT_FOUND, f"there is no volume {name}{where}", hint="cube volume ls")
 
 
 @command("recover")

@@ -151,7 +151,7 @@ def volume_restore(
                 note(line)
         # The tasks may not become healthy until their database is restored too.
         lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
-        with starting("restore", name):
+        with starting("restore", plan.volumes[0] if plan.set_aside else name):
             operation = client.restore_volume(name, plan)
     note(f"restoring {what} from {backup}")
     wait_for(settings, operation, () if lost else plan.tasks)

@@ -157,6 +157,17 @@ def describe_set_aside(copy: SetAsideView) -> tuple[str, str]:
     )
 
 
+def describe_missing_set_aside(reference: str, engine_name: str, node: str) -> FailureView:
+    """Describe a restore of set-aside data that is recorded, but is no longer in Docker."""
+    return FailureView(
+        code=FailureCode.NO_DATA.value,
+        what=cannot(OperationKind.RESTORE, reference, node),
+        why=f"{node} no longer has the Docker volume {engine_name}, which held the data",
+        hint=f"docker volume ls    on {node}, to check that it is gone\n"
+        f"cube volume rm {reference} --node {node}    (removes Cube's record of it)",
+    )
+
+
 def cannot(kind: OperationKind, name: str, node: str) -> str:
     """Return the first line of an error message, such as `cannot move volume data to node2`."""
     where = f" to {node}" if kind is OperationKind.MOVE else ""
