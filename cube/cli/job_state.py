@@ -104,6 +104,11 @@ def never_restarts(job: JobView, group: str) -> bool:
     return isinstance(restart, dict) and restart.get("policy") == "never"
 
 
+def has_volumes(job: JobView) -> bool:
+    mounts = (mount for name in job.groups for mount in spec_of(job, name).get("mounts", ()))
+    return any(mount.get("type") == "volume" for mount in mounts)
+
+
 def has_checks(job: JobView, group: str) -> bool:
     return bool(spec_of(job, group).get("checks"))
 

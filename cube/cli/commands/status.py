@@ -10,9 +10,10 @@ from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
 from cube.cli.commands.tasks.task import present, print_tasks
+from cube.cli.commands.volume_list import standby_notes
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
-from cube.cli.job_state import from_cluster, has_checks, rollout_summary
+from cube.cli.job_state import from_cluster, has_checks, has_volumes, rollout_summary
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.cli.waiting.failures import logs_command
 from cube.client.client import Client
@@ -23,6 +24,7 @@ from cube.model.views.tasks import TaskView
 
 BAR_CELLS = 10
 RUNS_SHOWN = 5  # number of cron runs shown; `cube job runs` lists them all
+STANDBY_WARNINGS_SHOWN = 10
 
 
 @command("status")
@@ -104,6 +106,15 @@ def _print_rollout(client: Client, job: JobView) -> None:
         out(summary)
 
 
+def _print_standby_warnings(client: Client, job: JobView) -> None:
+    volumes = client.volumes() if has_volumes(job) else []
+    lines = standby_notes([volume for volume in volumes if volume.job == job.name])
+    for line in lines[:STANDBY_WARNINGS_SHOWN]:
+        out(f"! {clean(line)}")
+    if more := len(lines[STANDBY_WARNINGS_SHOWN:]):
+        out(f"! {more} more standbys or failovers need attention; see cube volume ls")
+
+
 def _healthy_or_completed(
     job: JobView, name: str, counts: GroupCounts, tasks: Sequence[TaskView]
 ) -> str:
@@ -127,6 +138,7 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     tasks = present(client.tasks(job.name, one_offs=True))
     if not runs_to_completion:
         _print_rollout(client, job)
+    _print_standby_warnings(client, job)
     rows = [
         [
             name,

@@ -257,7 +257,7 @@ def _print_advice(
     failures = {volume.name: volume.backup_failure for volume in named if volume.backup_failure}
     for failure in list(failures.values())[:SHOWN_MAX]:
         note(f"{failure.what}: {failure.why}")
-    for line in list(dict.fromkeys(_standby_advice(named)))[:SHOWN_MAX]:
+    for line in standby_notes(named)[:SHOWN_MAX]:
         note(line)
     if named and not settings.client.settings().volume_repository:
         note("backups are off. next: cube cluster settings volume_repository=ADDRESS")
@@ -266,16 +266,22 @@ def _print_advice(
         note(f"{plural(unowned, 'volume')} {verb} to no job. next: cube volume rm NAME")
 
 
+def standby_notes(volumes: Sequence[VolumeView]) -> list[str]:
+    """Return distinct notes about the volumes' failovers and standbys, most urgent first."""
+    return list(dict.fromkeys(_standby_advice(volumes)))
+
+
 def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
-    """Yield notes about failovers and standbys, most urgent first."""
     standbys = [(one, one.standby) for one in volumes if one.standby is not None]
     for volume, standby in standbys:
         if standby.outlook:
             action = "history" if volume.operation else "failover"
             next_command = f"cube volume {action} {volume.name}@{volume.node_name}"
             yield f"{volume.name}: {standby.outlook}. next: {next_command}"
-    for failover in (one.failover for one in volumes if one.failover is not None):
-        yield f"{failover.summary}. next: cube volume ack {failover.volumes[0]}"
+    for volume in volumes:
+        if (failover := volume.failover) is not None:
+            reference = f"{failover.volumes[0]}@{volume.node_name}"
+            yield f"{failover.summary}. next: cube volume ack {reference}"
     for volume, standby in standbys:
         if standby.problem and not standby.outlook:
             yield f"the standby of volume {volume.name} is not up to date: {standby.problem}"

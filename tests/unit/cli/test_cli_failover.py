@@ -17,9 +17,15 @@ from cube.cli.exits import USAGE
 from cube.model import commands as c
 from cube.model.findings import Finding, FindingCode, describe
 from cube.model.job import VolumeOptions
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import BRAKED, NodeStatus
 from cube.model.security.apps import App
-from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
 from cube.model.units import format_time
 from cube.model.volume_claims import claims_of
 from cube.ports.volumes import VolumeSnapshot
@@ -29,11 +35,12 @@ from cube.scheduler.why.explain import explain
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
-from tests.support.builders import TERM, Machine, World, job_spec
+from tests.support.builders import TERM, Machine, World, job_spec, node_facts
 from tests.support.command_line import cube
 from tests.support.volume_operations import (
     advance,
     assign_standby,
+    complete,
     finish_failover,
     node_id,
     record_round,
@@ -311,3 +318,142 @@ def test_application_sees_only_the_standbys_and_failovers_of_its_own_volumes() -
     assert (seen("own"), seen("other")) == ((1, 0), (0, 0))
     fail_over(world)
     assert (seen("own"), seen("other")) == ((0, 1), (0, 0))
+
+
+def replicas_that_failed_over() -> World:
+    """Return a cluster in which one volume `data` failed over from n2 to n1, and one from n3 to n2."""
+    world = World(*(node_facts(f"n{number}", number) for number in range(1, 5)))
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+    spec = job_spec("shop", db=db | {"count": 2})
+    options = VolumeOptions(standby_ms=60_000)
+    world.running(msgspec.structs.replace(spec, volumes={"data": options}), "n2", "n3")
+    for id_, source, target in (("first1", "n2", "n1"), ("second", "n3", "n2")):
+        record_round(world, assign_standby(world, source, target).id)
+        mark(world, source)
+        start(world, "failover", source, target, id_=id_)
+        finish_failover(world)
+        mark(world, source, NodeStatus.READY)
+    return world
+
+
+def unacknowledged(world: Machine) -> list[str]:
+    return [one.id for one in world.state.storage.failovers if not one.is_acknowledged]
+
+
+async def test_ack_refuses_a_name_that_several_nodes_have() -> None:
+    async with served(replicas_that_failed_over()) as api:
+        done = await cube(api, "volume ack data")
+        assert done.code != 0 and "use data@n1 or data@n2" in done.err, done.err
+        assert unacknowledged(api.world) == ["first1", "second"]
+
+
+async def test_ack_with_a_node_acknowledges_only_the_volume_that_is_there_now() -> None:
+    async with served(replicas_that_failed_over()) as api:
+        done = await cube(api, "volume ack data@n2")
+        assert unacknowledged(api.world) == ["first1"]
+        assert "acknowledged: volume data failed over from n3 to n2" in done.err
+        assert "next: cube volume history data@n2" in done.err
+        complete(api.world, "move", "n1", "n4", id_="moving")
+        for text in (warning(api.world), (await cube(api, "volume ls")).err):
+            assert "cube volume ack data@n4" in text
+        assert (await cube(api, "volume ack data@n4")).code == 0
+        assert unacknowledged(api.world) == []
+
+
+async def test_failovers_of_a_removed_job_can_still_be_acknowledged_one_by_one() -> None:
+    world = replicas_that_failed_over()
+    world.do(c.DeleteJob("shop"))
+    async with served(world) as api:
+        assert "use data@n1 or data@n2" in (await cube(api, "volume ack data")).err
+        assert (await cube(api, "volume ack data@n1")).code == 0
+        assert unacknowledged(world) == ["second"]
+
+
+async def test_node_rm_asks_about_diverged_data_when_too_many_nodes_are_silent(api: Served) -> None:
+    copy_to_n1(api.world)
+    fail_over(api.world)
+    api.world.do(c.SetNodeStatus(TERM, node_id(api.world, "n2"), NodeStatus.SUSPECT, BRAKED))
+    done = await cube(api, "node rm n2")
+    assert done.code == USAGE and "the only copy of the writes" in done.err, done.err
+    assert "n2" in api.world.state.node_names
+
+
+@pytest.mark.parametrize("is_home_down", [False, True])
+async def test_node_rm_names_its_standbys_and_asks_if_no_new_copy_can_be_made(
+    is_home_down: bool,
+) -> None:
+    world = shop()
+    world.do(c.RegisterNode(node_facts("n3", 3)))
+    record_round(world, assign_standby(world, "n2", "n3").id)
+    for node in ("n3", "n2") if is_home_down else ("n3",):
+        mark(world, node)
+    async with served(world) as api:
+        done = await cube(api, "node rm n3")
+    assert done.code == (USAGE if is_home_down else 0), done.err
+    assert "the standby's copy of data@n2" in done.err
+    assert ("n3" in world.state.node_names) == is_home_down
+
+
+async def test_job_status_shows_the_standby_and_failover_warnings_of_that_job(api: Served) -> None:
+    world = api.world
+    world.running(job_spec("blog"), "n1")
+
+    async def status(job: str = "shop") -> str:
+        done = await cube(api, f"status {job}")
+        assert done.code == 0, done.err
+        return done.out
+
+    assert "! the standby of volume data is not up to date" in await status()
+    second = copy_to_n1(world)
+    assert "! " not in await status()
+    mark(world, "n2")
+    assert f"good until {second}" in await status()
+    fail_over(world)
+    assert "cube volume ack data" in await status()
+    assert "! " not in await status("blog")
+
+
+async def test_node_that_is_down_shows_since_when_instead_of_its_first_silence(api: Served) -> None:
+    world = api.world
+    world.do(c.SetNodeStatus(TERM, node_id(world, "n2"), NodeStatus.DOWN, "no heartbeat for 5s"))
+    since = format_time(world.now_ms)
+    world.now_ms += 600_000
+    world.do(c.SetNodeStatus(TERM, node_id(world, "n1"), NodeStatus.READY))
+    for text in (repr(explain(world.state, world.now_ms, "shop")), await api.get("/v1/nodes/n2")):
+        assert f"no heartbeat; marked down at {since}" in str(text) and "for 5s" not in str(text)
+
+
+@pytest.mark.parametrize("options", ["", "--yes", "--node n2 --yes"])
+async def test_volume_rm_says_that_the_data_stays_while_its_node_is_down(
+    api: Served, options: str
+) -> None:
+    copy_to_n1(api.world)
+    fail_over(api.world)
+    done = await cube(api, f"volume rm data.cube-original {options}")
+    assert done.code != 0 and api.world.state.storage.set_aside
+    for words in ("cannot delete volume data.cube-original", "n2 is down", "when n2 is back"):
+        assert words in done.err, done.err
+
+
+async def test_volume_rm_does_not_deny_a_volume_that_an_unread_disk_may_have(api: Served) -> None:
+    mark(api.world, "n2")
+    done = await cube(api, "volume rm old --yes")
+    assert "no volume old on the nodes that responded" in done.err, done.err
+
+
+async def test_restore_of_missing_set_aside_data_suggests_dropping_its_record(api: Served) -> None:
+    world = api.world
+    copy_to_n1(world)
+    fail_over(world)
+    mark(world, "n2", NodeStatus.READY)
+    command = asyncio.create_task(cube(api, "volume restore data.cube-original --as old"))
+    async with asyncio.timeout(60):
+        await world.changed(world.state.index)
+    (operation,) = world.state.storage.active()
+    missing = VolumeFailure(FailureCode.NO_DATA, "data")
+    world.do(AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure=missing))
+    done = await command
+    assert "n2 no longer has the Docker volume data," in done.err, done.err
+    assert "cube volume rm data.cube-original --node n2" in done.err
+    assert "cube volume history" not in done.err

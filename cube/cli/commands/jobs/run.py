@@ -29,7 +29,7 @@ from cube.cli.files.job_files import (
     read_job,
     resolve_job_files,
 )
-from cube.cli.job_state import from_cluster, spec_of
+from cube.cli.job_state import from_cluster, has_volumes, spec_of
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
@@ -309,10 +309,7 @@ def follow(
 def _offer_volume_moves(client: Client, job: JobView) -> None:
     """Suggest `cube volume move` for tasks whose volumes tie them to an unsuitable node."""
     specs = [spec_of(job, name) for name in job.groups]
-    has_volumes = any(
-        mount.get("type") == "volume" for one in specs for mount in one.get("mounts", ())
-    )
-    if has_volumes and any(one.get("placement") for one in specs):
+    if has_volumes(job) and any(one.get("placement") for one in specs):
         offers = [
             explanation
             for explanation in client.why(job.name).explanations
