@@ -31,8 +31,11 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.leases import silence_ms, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
 from cube.model.units import format_duration
+from cube.model.volume_claims import records_named
+from cube.model.volume_sets import set_of
 
 _DEAD_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
 
@@ -144,7 +147,7 @@ def _held_by(
     now_ms: int,
     silent_ms: Mapping[NodeId, int] | None,
 ) -> LeaseWait | None:
-    """Return why the task still occupies its slot, or None if the task has certainly exited."""
+    """Return why the task still occupies its slot, or None if it has exited or was abandoned."""
     node = state.nodes.get(task.node_id)
     node_name = task.node_id if node is None else node.name
     unconfirmed = f"{node_name} has not said that {task.name} ({task.id}) is gone"
@@ -155,12 +158,30 @@ def _held_by(
     # Look up the task's own job, because a task of an earlier cron run belongs to a different job.
     needed_ms = wait_ms(state.jobs.get(task.job_id, job), task)
     if needed_ms is None:
+        if _was_abandoned(state, task):
+            return None
         return LeaseWait(0, f"{unconfirmed}, and it was placed without a lease: it may run on")
     left_ms = needed_ms - _silence_ms(node, now_ms, silent_ms)
     if left_ms <= 0:
         return None
     detail = f"{unconfirmed}: unheard, it stops there within {format_duration(needed_ms)}"
     return LeaseWait(now_ms + left_ms, detail)
+
+
+def _was_abandoned(state: ClusterState, task: Task) -> bool:
+    """Return True if a failover or restore has taken the task's volumes to another node.
+
+    For a task without a lease, only a user can do that, after a warning that it may still run.
+    """
+    return any(
+        (task.job_id, task.group, task.slot) in volume_set.slots
+        for aside in state.storage.set_aside
+        if aside.node_id == task.node_id and aside.at_ms >= task.created_at_ms
+        if aside.replaced_by is not OperationKind.MOVE
+        for record in records_named(state, aside.name)
+        if record.node_id != task.node_id
+        if (volume_set := set_of(state, record.node_id, aside.name)) is not None
+    )
 
 
 def _silence_ms(node: Node, now_ms: int, silent_ms: Mapping[NodeId, int] | None) -> int:

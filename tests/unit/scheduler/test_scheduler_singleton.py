@@ -17,7 +17,8 @@ from cube.scheduler.liveness import Liveness
 from cube.scheduler.singleton import leased_slots
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster, web
-from tests.support.builders import group, job
+from tests.support import volume_operations as operations
+from tests.support.builders import TERM, World, group, job, job_spec
 
 STOP = OnPartition.STOP
 # 30 s of lost_after plus 10 s of stop_timeout, plus the safety margin.
@@ -205,3 +206,32 @@ def test_lease_duration_of_the_earlier_cron_run_decides_how_long_a_new_run_waits
             cluster.state, late, spec, [lost], [0], cluster.now_ms, {lost.node_id: silent_ms}
         )
         assert bool(found) is is_held
+
+
+@pytest.mark.parametrize("leased", [{"at_most_one": True}, {"on_partition": "stop"}])
+@pytest.mark.parametrize("kind", ["failover", "restore"])
+def test_task_without_a_lease_holds_its_slot_only_until_a_user_replaces_its_volume(
+    kind: str, leased: dict[str, Any]
+) -> None:
+    world = World()
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    db = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+    [task] = world.running(job_spec("shop", db=db), "n2")
+    operations.record_round(world, operations.assign_standby(world, "n2", "n1").id)
+    world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.DOWN))
+    world.submit(job_spec("shop", db=db | leased))
+
+    def is_held() -> bool:
+        state = world.state
+        shop, tasks = state.jobs[task.job_id], [state.tasks[task.id]]
+        return bool(leased_slots(state, shop, shop.spec.groups["db"], tasks, [0], world.now_ms, {}))
+
+    operations.start(world, kind, "n2", "n1")
+    assert is_held()
+    if kind == "failover":
+        operations.finish_failover(world)
+    else:
+        operations.advance(world, "holding")
+        operations.advance(world, "done")
+    assert operations.data_on(world, "n1").must_exist
+    assert not is_held()
