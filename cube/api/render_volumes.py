@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure, describe_missing_set_aside
-from cube.model.diagnostics.volume_standbys import WatchedSet, describe_failover, describe_problem
+from cube.model.diagnostics.volume_standbys import (
+    WatchedSet,
+    describe_failover,
+    describe_problem,
+    describe_rescue,
+    describe_salvage,
+)
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
@@ -46,6 +54,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     why = None if failure is None else describe_failure(failure, kind, name, target, options)
     if request.set_aside and failure is not None and failure.code is FailureCode.NO_DATA:
         why = describe_missing_set_aside(name, request.set_aside, target)
+    elif why is not None and (hint := _missing_data_hint(state, operation)):
+        why = msgspec.structs.replace(why, hint=hint)
     return OperationView(
         id=request.id,
         kind=kind.value,
@@ -60,6 +70,17 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         as_name=request.as_name,
         failure=why,
     )
+
+
+def _missing_data_hint(state: ClusterState, operation: VolumeOperation) -> str:
+    """Say what the standby still offers if the operation found no data, or return ""."""
+    request, failure = operation.request, operation.failure
+    is_missing = failure is not None and failure.code is FailureCode.NO_DATA
+    if not is_missing or request.kind is OperationKind.RESTORE:
+        return ""
+    if request.kind is OperationKind.FAILOVER:
+        return describe_salvage(state, state.storage.standby_of(request.source, request.names[0]))
+    return describe_rescue(state, request.source, request.names[0])
 
 
 def last_backup_view(data: VolumeData) -> BackupView | None:

@@ -68,10 +68,13 @@ def _is_kept_by(standby: Standby, node_id: NodeId, name: str) -> bool:
     )
 
 
-def release_hint(claim: str) -> str:
-    """Return what ends a claim, so that its volume can be removed."""
+def release_hint(claim: str, name: str, node: str) -> str:
+    """Return what ends a claim, so that the volume `name` on `node` can be removed."""
     if claim.startswith("standby "):
-        return 'set standby = "off" for the volume, and Cube deletes its copies'
+        return (
+            'set standby = "off" for the volume, and Cube deletes its copies\n'
+            f"if cube status says that Cube did not create it: docker volume rm {name} on {node}"
+        )
     if is_operation_claim(claim):
         return "wait until it has ended"
     return f"remove the job first: cube rm {claim.partition('.')[0]} (this keeps the volume's data)"

@@ -295,7 +295,7 @@ async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
         raise Problem(
             "refused",
             f"volume {name} on {node.name} belongs to {claims[0]}{more}",
-            hint=release_hint(claims[0]),
+            hint=release_hint(claims[0], name, node.name),
         )
     if forwarding.is_here(call, node):
         return await _remove_here(call, node, name)

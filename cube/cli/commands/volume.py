@@ -51,7 +51,7 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
         owner = "" if yes else _owner(client, node_name, name)
     if owner:
         what = f"volume {name} on {node_name} belongs to {owner}"
-        raise CommandError(CONFLICT, what, hint=release_hint(owner))
+        raise CommandError(CONFLICT, what, hint=release_hint(owner, name, node_name))
     action = f"permanently delete volume {name} on {where} with all its contents"
     confirm(action, () if yes else _diverged_warnings(client, node_name, name), yes=yes)
     with _reaching(node_name, name):

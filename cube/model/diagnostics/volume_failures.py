@@ -111,6 +111,10 @@ _ROUND_TEXTS = {
         "{node} or the volume's own node {detail}",
         "free disk space with cube node gc",
     ),
+    FailureCode.NAME_TAKEN: (
+        "{node} has a Docker volume {detail} that Cube did not create, and will not delete",
+        "if you do not need its files, run docker volume rm {detail} on {node}",
+    ),
 }
 
 

@@ -14,11 +14,12 @@ from cube.model.diagnostics.volume_failures import describe_round_failure, volum
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
+from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
-from cube.model.units import format_duration, format_time
-from cube.model.volume_claims import node_name, records_named, volume_reference
+from cube.model.units import format_duration, format_time, listed
+from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, standby_limit
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, standby_limit
 
 
 class StandbyStatus(enum.StrEnum):
@@ -96,7 +97,7 @@ def _status(
         return StandbyStatus.OK
     late_ms = MISSED_ROUNDS_MAX * options.standby_ms
     if copy is None:
-        is_overdue = now_ms - standby.assigned_at_ms > late_ms
+        is_overdue = now_ms - standby.assigned_at_ms > late_ms or bool(standby.salvage_id)
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
     is_late = now_ms - copy.at_ms > min(late_ms, options.max_loss_ms or late_ms)
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
@@ -108,7 +109,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     if not watched.is_troubled:
         return ""
     if watched.is_home_gone:
-        return f"{watched.home} is down, so no copy can be made"
+        salvage = describe_salvage(state, standby)
+        return f"{watched.home} is down, so no copy can be made" + (salvage and f"; {salvage}")
     if standby is None and (limit := standby_limit(state, watched.volume_set)):
         return f'{limit}, which is the limit; set standby = "off" for some volumes'
     if standby is None:
@@ -121,6 +123,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause, hint = f"{target} is down", f"see cube node show {target}"
     elif standby.failure is not None:
         cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
+        if copy is not None and lacks_data(standby):
+            return f"{cause}; {describe_rescue(state, standby.source, standby.names[0])}"
     else:
         cause = f"{target} has not finished a round in time"
         hint = "if this lasts, choose a longer standby interval"
@@ -131,6 +135,42 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         limit = format_duration(options.max_loss_ms)
         last += f", which is too old for an automatic failover (max_loss is {limit})"
     return f"{cause}; {last}; {hint}"
+
+
+def lacks_data(standby: Standby | None) -> bool:
+    """Return True if the standby's last round found a volume missing or empty on its home."""
+    failure = None if standby is None else standby.failure
+    return failure is not None and failure.code is FailureCode.NO_DATA
+
+
+def describe_rescue(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Say how to use the standby of a volume whose node is up but has lost the data.
+
+    Return "" if there is no good copy, or if the node is gone and a plain failover works.
+    """
+    volume_set = set_of(state, node_id, name)
+    copy = None if volume_set is None else usable_copy(state, volume_set)
+    if copy is None or is_gone(state, node_id):
+        return ""
+    home = state.name_of_node(node_id)
+    return (
+        f"{state.name_of_node(copy.node_id)} has a copy that is good until "
+        f"{format_time(copy.at_ms)}; to use it, stop the agent on {home}, wait until cube node ls "
+        f"shows it as down, run cube volume failover {volume_reference(state, node_id, name)}, "
+        "and start the agent again (docs/volumes.md#if-a-docker-volume-was-deleted)"
+    )
+
+
+def describe_salvage(state: ClusterState, standby: Standby | None) -> str:
+    """Say what may be left of a standby whose good copy was deleted, or return ""."""
+    if standby is None or not standby.salvage_id:
+        return ""
+    names = [engine_name(name, standby.salvage_id) for name in standby.names]
+    return (
+        f"the standby's good copy was deleted, but {state.name_of_node(standby.target)} may still "
+        f"have another in Docker, as {listed(names, NAMES_SHOWN_MAX)}; that one may be "
+        "inconsistent, so Cube does not start it (docs/volumes.md#if-a-docker-volume-was-deleted)"
+    )
 
 
 def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failover]:

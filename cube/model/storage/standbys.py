@@ -54,6 +54,8 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     - `copy`: the last good copy. After `target` has changed, it stays on the previous
       target until the new one has completed a round.
     - `failure`: why the last round failed, or None if it succeeded.
+    - `salvage_id`: the suffix of the spare, if a failover found that the good copy was deleted.
+      The spare may be half-written, so it is never started, but it may be the only data left.
     """
 
     id: str
@@ -67,6 +69,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     failure: VolumeFailure | None = None
     failures: int = 0  # consecutive failed rounds
     failed_failovers: int = 0  # see FAILOVER_ATTEMPTS_MAX
+    salvage_id: str = ""
 
     @property
     def copy_ids(self) -> tuple[str, str]:

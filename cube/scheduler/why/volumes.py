@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.volume_standbys import watched_set
+from cube.model.diagnostics.volume_standbys import describe_rescue, describe_salvage, watched_set
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.volumes import Volume
@@ -41,10 +41,23 @@ def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
     return [hint for hint in hints if hint][:HINTS_MAX]
 
 
+def rescue_hints(view: GroupView, explanation: Explanation) -> list[str]:
+    """Suggest the standbys of slots whose tasks cannot start because a Docker volume is missing."""
+    if all(reason.code != "volume_missing" for reason in explanation.reasons):
+        return []
+    hints = []
+    for slot in explanation.slots[:HINTS_MAX]:
+        found = local_volumes(view.state, view.job, view.name, view.group, slot)
+        hints += [describe_rescue(view.state, one.node_id, one.name) for one in found[:1]]
+    return [hint for hint in dict.fromkeys(hints) if hint]
+
+
 def _failover_hints(view: GroupView, volume: Volume) -> list[str]:
     state = view.state
-    if state.storage.standby_of(volume.node_id, volume.name) is None:
+    if (standby := state.storage.standby_of(volume.node_id, volume.name)) is None:
         return []
+    if salvage := describe_salvage(state, standby):
+        return [salvage]
     volume_set = set_of(state, volume.node_id, volume.name)
     watched = None if volume_set is None else watched_set(state, volume_set, view.now_ms)
     if watched is None or watched.copy is None:

@@ -129,7 +129,7 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
         at_ms = _good_until_ms(standby, body.copy.at_ms, draft.now_ms - body.age_ms)
         copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)
         after = msgspec.structs.replace(
-            after, copy=copy, failure=None, failures=0, failed_failovers=0
+            after, copy=copy, failure=None, failures=0, failed_failovers=0, salvage_id=""
         )
         if standby.failure is not None or not standby.has_own_copy:
             _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
@@ -173,13 +173,17 @@ def count_failed_failover(
     if standby is None:
         return
     count, copy = standby.failed_failovers + request.is_automatic, standby.copy
+    salvage_id = standby.salvage_id
     if failure.code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT):
         count = FAILOVER_ATTEMPTS_MAX
     if failure.code is FailureCode.NO_DATA and copy is not None:
         # The volume was deleted by hand, so stop offering it as a reason to give up the home.
         names = tuple(name for name in copy.names if name != failure.detail)
         copy = msgspec.structs.replace(copy, names=names) if names else None
-    after = msgspec.structs.replace(standby, failed_failovers=count, copy=copy)
+        salvage_id = standby.spare_id if standby.has_own_copy else ""
+    after = msgspec.structs.replace(
+        standby, failed_failovers=count, copy=copy, salvage_id=salvage_id
+    )
     _store(draft, [after if one is standby else one for one in draft.storage.standbys])
 
 
@@ -198,8 +202,9 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
             if (standby.source, name) in recorded
             and storage.data_of(standby.source, name).copy_id == copy_id
         }
-        if standby.copy is not None and not _is_ready(draft, standby.source):
-            _set_aside(draft, standby.copy, unchanged)
+        if not _is_ready(draft, standby.source):
+            for copy in filter(None, (standby.copy, _salvage(draft, standby))):
+                _set_aside(draft, copy, unchanged)
         if kept := _on_remaining_nodes(draft, _narrowed(standby, unchanged)):
             standbys.append(kept)
         else:
@@ -207,6 +212,15 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
     is_stale = any(draft.node(one.node_id) is None for one in storage.discarded)
     if is_stale or tuple(standbys) != storage.standbys:
         _store(draft, standbys)
+
+
+def _salvage(draft: Draft, standby: Standby) -> StandbyCopy | None:
+    """Return the spare if it has outlived the good copy. Its real time is unknown."""
+    if not standby.salvage_id or draft.node(standby.target) is None:
+        return None
+    return StandbyCopy(
+        node_id=standby.target, copy_id=standby.salvage_id, at_ms=draft.now_ms, names=standby.names
+    )
 
 
 def _set_aside(draft: Draft, copy: StandbyCopy, unchanged: Collection[str]) -> None:

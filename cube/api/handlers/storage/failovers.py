@@ -10,7 +10,12 @@ from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.volume_standbys import present_home
+from cube.model.diagnostics.volume_standbys import (
+    describe_rescue,
+    describe_salvage,
+    lacks_data,
+    present_home,
+)
 from cube.model.failovers import is_gone, leases_of_set, usable_copy
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
@@ -77,6 +82,12 @@ def _copy_to_use(
         detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
         if not node.accepts_tasks:
             hint += f"\ncube node show {home}    (a failover is possible once it is down)"
+        rescue = describe_rescue(state, data.node_id, data.name)
+        if rescue and lacks_data(standby):
+            detail = f"its data is missing, but its node {home} is {node.status.value}, not down"
+            hint = rescue
+        elif rescue:
+            hint += f"\nif {home} has lost the data: {rescue}"
         raise Problem("refused", detail, hint=hint)
     other = f"bring {home} back    (loses nothing)"
     if state.settings.volumes.repository:
@@ -84,6 +95,8 @@ def _copy_to_use(
     if standby is None:
         raise Problem("refused", "it has no standby", hint=other)
     copy = usable_copy(state, volume_set)
+    if copy is None and (salvage := describe_salvage(state, standby)):
+        raise Problem("refused", salvage, hint=other)
     if copy is None:
         target = state.name_of_node(standby.target)
         raise Problem("refused", f"its standby on {target} has no complete copy yet", hint=other)

@@ -11,7 +11,7 @@ from cube.api.render_volumes import set_aside_view
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.ids import NodeId
-from cube.model.storage.operations import SetAsideCopy, VolumeData
+from cube.model.storage.operations import SetAsideCopy, VolumeData, engine_name
 from cube.model.storage.repository import ADDRESS_EXAMPLE
 from cube.model.volume_claims import all_volumes, node_name, records_named
 from cube.model.volume_sets import VolumeSet, set_of
@@ -36,6 +36,7 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
             if name == copy.reference and node in ("", state.name_of_node(copy.node_id)):
                 what, hint = describe_set_aside(set_aside_view(state, copy))
                 raise Problem("refused", what, hint=hint)
+        _refuse_standby_copy(state, name)
         known = {volume.name for volume in all_volumes(state)}
         # A compose project prefixes the names of its volumes with its own.
         prefixed = sorted(one for one in known if one.endswith(f"_{name}"))[:CANDIDATES_MAX]
@@ -49,6 +50,20 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     volume_set = set_of(state, node_id, name)
     assert volume_set is not None, "every record belongs to a set"
     return state.storage.data_of(node_id, name), volume_set
+
+
+def _refuse_standby_copy(state: ClusterState, name: str) -> None:
+    """Raise Problem if `name` is one of a standby's Docker volumes."""
+    for standby in state.storage.standbys:
+        for node_id, volume, copy_id in standby.docker_volumes():
+            if name == engine_name(volume, copy_id):
+                raise Problem(
+                    "refused",
+                    f"{name} belongs to the standby of volume {volume}, and Cube cannot open it",
+                    hint=f"docker volume inspect {name}    on {state.name_of_node(node_id)}, shows "
+                    "where its files are; they may be inconsistent\n"
+                    "see docs/volumes.md#if-a-docker-volume-was-deleted",
+                )
 
 
 def choose_node(name: str, node: str, places: Mapping[NodeId, str]) -> NodeId:

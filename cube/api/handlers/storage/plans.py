@@ -22,6 +22,7 @@ from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.diagnostics.volume_standbys import describe_rescue, lacks_data
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.job import DriverName, JobType, MountType
@@ -234,7 +235,16 @@ def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: s
     except Problem as problem:
         if is_gone(state, volume_set.node_id) and usable_copy(state, volume_set):
             problem.hint = f"cube volume failover {reference}    (uses its standby)"
+        elif rescue := _rescue(state, volume_set):
+            problem.hint = rescue
         raise
+
+
+def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Say how to use the standby if the set's node is up and known to lack the data."""
+    node_id, name = volume_set.node_id, volume_set.names[0]
+    is_missing = lacks_data(state.storage.standby_of(node_id, name))
+    return describe_rescue(state, node_id, name) if is_missing else ""
 
 
 def _standby_warnings(
@@ -242,8 +252,11 @@ def _standby_warnings(
 ) -> tuple[str, ...]:
     """Return a warning if a failover would lose less than the restore."""
     copy = _newer_standby(state, volume_set, snapshot.at_ms)
-    if copy is None or choice.as_name or not is_gone(state, volume_set.node_id):
+    if copy is None or choice.as_name:
         return ()
+    if not is_gone(state, volume_set.node_id):
+        rescue = _rescue(state, volume_set)
+        return (f"this deletes the standby, which is newer: {rescue}",) if rescue else ()
     return (
         f"the standby on {state.name_of_node(copy.node_id)} is newer, and good until "
         f"{format_time(copy.at_ms)}; cube volume failover {choice.reference} loses less",

@@ -1,0 +1,153 @@
+"""Tests for what users are told after a Docker volume was deleted or replaced outside Cube."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.api.render_volumes import operation_view
+from cube.model import commands as c
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.ports.volumes import VolumeSnapshot
+from cube.scheduler.why.explain import explain
+from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.served import served
+from tests.support.builders import World
+from tests.support.command_line import cube
+from tests.support.volume_operations import complete, node_id, record_round, start
+from tests.unit.cli.test_cli_failover import copy_to_n1, mark, shop, warning
+
+MISSING = VolumeFailure(FailureCode.NO_DATA, "data")
+
+
+def fail_for_missing_data(world: World, kind: str) -> str:
+    """Start an operation from n2 to n1 that finds no data, and return the hint of its error."""
+    start(world, kind, "n2", "n1", id_="nodata")
+    world.do(AdvanceVolumeOperation("nodata", OperationStep.FAILED, failure=MISSING))
+    failure = operation_view(world.state, world.state.storage.operations[-1]).failure
+    assert failure is not None
+    return failure.hint
+
+
+def why(world: World) -> str:
+    found = explain(world.state, world.now_ms, "shop")
+    return " ".join(line for one in found for line in one.suggestions)
+
+
+def assert_has_steps(text: str, second: str) -> None:
+    for words in (f"good until {second}", "stop the agent on n2", "cube volume failover data"):
+        assert words in " ".join(text.split()), text
+
+
+def lose_good_copy(world: World, rounds: int) -> tuple[str, str]:
+    """Take n2 down and find the good copy deleted. Return the spare's name and the error's hint."""
+    copy_to_n1(world)
+    id_ = world.state.storage.standbys[0].id
+    for _ in range(rounds - 1):
+        record_round(world, id_)
+    mark(world, "n2")
+    spare = f"data.cube-{id_}-{'b' if rounds % 2 else 'a'}"
+    return spare, fail_for_missing_data(world, "failover")
+
+
+async def test_home_without_its_data_leads_to_the_standby() -> None:
+    world = shop()
+    second = copy_to_n1(world)
+    record_round(world, world.state.storage.standbys[0].id, MISSING)
+    assert_has_steps(warning(world), second)
+    async with served(world) as api:
+        for line in ("volume failover data --yes", "volume restore data --yes"):
+            done = await cube(api, line)
+            assert done.code != 0 and "loses nothing" not in done.err
+            assert_has_steps(done.err, second)
+
+
+async def test_standby_is_offered_before_a_round_has_noticed_the_loss() -> None:
+    world = shop()
+    second = copy_to_n1(world)
+    assert_has_steps(fail_for_missing_data(world, "move"), second)
+    (task,) = world.state.tasks.values()
+    world.report(task, "pending", 2, reason="volume_missing", message="no Docker volume")
+    assert_has_steps(why(world), second)
+    async with served(world) as api:
+        assert_has_steps((await cube(api, "volume failover data --yes")).err, second)
+
+
+def test_failed_move_offers_no_standby_if_there_is_none() -> None:
+    assert fail_for_missing_data(shop(), "move") == "cube volume history data"
+
+
+async def test_restore_of_missing_data_warns_that_it_discards_a_newer_standby() -> None:
+    world = shop()
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    series = {"data": str(node_id(world, "n2"))}
+    backup = VolumeSnapshot(id="a" * 64, at_ms=world.now_ms, series=series)
+    second = copy_to_n1(world)
+    record_round(world, world.state.storage.standbys[0].id, MISSING)
+    async with served(world) as api:
+        api.shared.volumes = FakeLocalVolumes(backups=[backup])
+        assert_has_steps((await cube(api, "volume restore data --node n1")).err, second)
+
+
+@pytest.mark.parametrize("rounds", [2, 3])
+async def test_spare_is_named_but_not_used_after_the_good_copy_was_deleted(rounds: int) -> None:
+    world = shop()
+    spare, hint = lose_good_copy(world, rounds)
+    async with served(world) as api:
+        refused = await cube(api, "volume failover data --yes")
+    assert refused.code != 0 and not world.state.storage.active()
+    for text in (hint, warning(world), refused.err, why(world)):
+        assert spare in text and "inconsistent" in text, text
+
+
+def test_spare_outlives_the_removal_of_the_home() -> None:
+    world = shop()
+    lose_good_copy(world, 2)
+    world.do(c.RemoveNode(node_id(world, "n2")))
+    assert not world.state.storage.discarded
+
+
+def test_restore_sets_the_spare_aside_after_the_good_copy_was_deleted() -> None:
+    world = shop()
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    spare, _ = lose_good_copy(world, 2)
+    complete(world, "restore", "n2", "n1", id_="restored")
+    assert spare in [one.engine_name for one in world.state.storage.set_aside]
+    assert spare not in [one.engine_name for one in world.state.storage.discarded]
+
+
+def test_spare_is_not_mentioned_after_the_next_good_round() -> None:
+    world = shop()
+    lose_good_copy(world, 2)
+    mark(world, "n2", NodeStatus.READY)
+    record_round(world, world.state.storage.standbys[0].id)
+    assert not world.state.storage.standbys[0].salvage_id
+
+
+async def test_restore_explains_that_a_name_belongs_to_a_standby() -> None:
+    world = shop()
+    spare, _ = lose_good_copy(world, 2)
+    async with served(world) as api:
+        done = await cube(api, f"volume restore {spare} --as rescued --yes")
+    assert "belongs to the standby of volume data" in done.err, done.err
+    assert f"docker volume inspect {spare}" in done.err
+
+
+async def test_foreign_volume_in_place_of_a_copy_must_be_removed_by_hand() -> None:
+    world = shop()
+    copy_to_n1(world)
+    (standby,) = world.state.storage.standbys
+    name = f"data.cube-{standby.id}-b"
+    record_round(world, standby.id, VolumeFailure(FailureCode.NAME_TAKEN, name))
+    async with served(world) as api:
+        api.local_tasks.volumes[name] = True
+        done = await cube(api, f"volume rm {name} --node n1 --yes")
+        assert name in api.local_tasks.volumes
+    for text in (warning(world), done.err):
+        assert f"docker volume rm {name} on n1" in text, text
