@@ -20,7 +20,7 @@ from cube.model.diagnostics.volume_backups import (
     watched_volumes,
 )
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import describe_loss, describe_problem, watched_sets
+from cube.model.diagnostics.volume_standbys import describe_loss, watched_sets
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, Topic
 from cube.model.ids import JobId, NodeId
@@ -39,7 +39,7 @@ from cube.scheduler.failures import (
     failures_of,
     is_failure,
 )
-from cube.scheduler.why.standbys import describe_outlook
+from cube.scheduler.why.standbys import describe_outlook, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of
 
@@ -308,7 +308,7 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     for one in watched_sets(state, now_ms):
         if outlook := describe_outlook(state, one, now_ms):
             yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), detail=outlook)
-        elif why := describe_problem(state, one, now_ms):
+        elif why := standby_problem(state, one, now_ms):
             code, is_implied = FindingCode.STANDBY_BEHIND, _is_absent(state, one.volume_set.node_id)
             yield Finding(code, one.reference(state), detail=why, is_implied=is_implied)
 

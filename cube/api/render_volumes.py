@@ -10,7 +10,6 @@ from cube.model.diagnostics.volume_failures import describe_failure, describe_mi
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
     describe_failover,
-    describe_problem,
     describe_rescue,
     describe_salvage,
 )
@@ -34,7 +33,7 @@ from cube.model.views.volumes import (
     StandbyView,
 )
 from cube.ports.volumes import VolumeSnapshot
-from cube.scheduler.why.standbys import describe_outlook, is_automatic
+from cube.scheduler.why.standbys import describe_outlook, is_automatic, standby_problem
 from cube.volumes.core.owners import changed_owners
 
 
@@ -144,7 +143,7 @@ def standby_view(
         automatic=is_automatic(state, watched, now_ms),
         max_loss=options.max_loss_ms / 1000,
         failover_after=options.failover_after_ms / 1000,
-        problem=describe_problem(state, watched, now_ms),
+        problem=standby_problem(state, watched, now_ms),
         outlook=describe_outlook(state, watched, now_ms),
     )
 

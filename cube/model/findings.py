@@ -104,7 +104,7 @@ _TASK_VERBS = {
 _STANDBY_TEXTS = {
     FindingCode.FAILOVER_POSSIBLE: ("the node of volume {} is gone", "cube volume failover {}"),
     FindingCode.FAILED_OVER: ("volume {} failed over, and gave up writes", "cube volume ack {}"),
-    FindingCode.STANDBY_BEHIND: ("the standby of volume {} is not up to date", "cube volume ls"),
+    FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),
 }
 
 

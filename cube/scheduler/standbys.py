@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.explain import Obstacle
+from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
 from cube.model.levels import usable
 from cube.model.lifecycle import NodeStatus
@@ -113,7 +113,15 @@ def _is_good(
         due_ms = 0 if standby.copy is None else standby.copy.at_ms + interval_ms
         if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
             return False
-    return all(one.code in _PASSING for one in move_obstacles(state, volume_set, target, now_ms))
+    return not lasting_obstacles(state, volume_set, target, now_ms)
+
+
+def lasting_obstacles(
+    state: ClusterState, volume_set: VolumeSet, target: Node, now_ms: int
+) -> list[Reason]:
+    """Return why the node cannot run the set's tasks, except for reasons that usually pass."""
+    reasons = move_obstacles(state, volume_set, target, now_ms)
+    return [one for one in reasons if one.code not in _PASSING]
 
 
 def _is_being_replaced(state: ClusterState, volume_set: VolumeSet) -> bool:

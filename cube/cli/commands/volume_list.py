@@ -284,4 +284,4 @@ def _standby_advice(volumes: Sequence[VolumeView]) -> Iterator[str]:
             yield f"{failover.summary}. next: cube volume ack {reference}"
     for volume, standby in standbys:
         if standby.problem and not standby.outlook:
-            yield f"the standby of volume {volume.name} is not up to date: {standby.problem}"
+            yield f"the standby of volume {volume.name} has a problem: {standby.problem}"

@@ -112,7 +112,8 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` is the operation's id. `last_seen_ms` is no earlier than the old node's last heartbeat.
     `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease
-    or the node had been removed. `series` has the VolumeData.series of each volume.
+    or the node had been removed. `series` has the VolumeData.series of each volume, or "" once
+    that volume has been deleted.
     """
 
     id: str

@@ -31,10 +31,11 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
 class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume's copy on another node, which is refreshed every `interval` seconds.
 
-    `status` is ok, starting, no_node, no_copy, failing or late; `problem` explains the last four.
-    `node` makes the next copy, and `copy_node` has the last good one. That copy has every write made
-    before `good_until`, which is null if there is none. `size_bytes`, `sent_bytes` and `pause`
-    describe its round, for all volumes that are copied together.
+    `status` is ok, starting, no_node, no_copy, failing or late; `problem` explains the last four,
+    or says that the standby's node cannot run the tasks. `node` makes the next copy, and `copy_node`
+    has the last good one. That copy has every write made before `good_until`, which is null if there
+    is none. `size_bytes`, `sent_bytes` and `pause` describe its round, for all volumes that are
+    copied together.
 
     `automatic` is true if Cube would fail over without asking if the node were lost now. While the
     volume's node is down or removed, `outlook` says when it will, or why it will not.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
@@ -16,6 +16,8 @@ from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.units import format_duration, format_time
 from cube.model.volume_claims import WARNINGS_MAX, volume_reference
 from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.move_targets import slots_in_use
+from cube.scheduler.standbys import lasting_obstacles, standby_target
 
 _BLOCKERS = {
     Blocker.IN_PROGRESS: "a failover has already begun",
@@ -91,6 +93,33 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
     return f"cube volume failover {reference}    gives up all writes after {since}"
 
 
+def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    """Return why the standby is behind or cannot take over and what to do, or "" if it is fine."""
+    return describe_problem(state, watched, now_ms) or _describe_unfit(state, watched, now_ms)
+
+
+def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+    standby, volume_set = watched.standby, watched.volume_set
+    if standby is None or watched.is_home_gone or not any(slots_in_use(state, volume_set)):
+        return ""
+    target = state.nodes[standby.target]
+    reasons = lasting_obstacles(state, volume_set, target, now_ms)
+    # If another node can have the standby, the home is about to choose it.
+    if not reasons or standby_target(state, volume_set, now_ms) is not target:
+        return ""
+    remedy = " and ".join(reopening_commands(target)) or f"make room on {target.name}"
+    return (
+        f"the volume cannot fail over to {target.name} ({reasons[0].message}), and no other host "
+        f"can take the standby; {remedy}, or add a node"
+    )
+
+
+def reopening_commands(node: Node) -> list[str]:
+    """Return the commands that make a drained or cordoned node take new tasks again."""
+    needed = {"undrain": node.drain_deadline_ms is not None, "uncordon": not node.eligible}
+    return [f"cube node {verb} {node.name}" for verb, is_needed in needed.items() if is_needed]
+
+
 def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return a bounded number of warnings about failovers and standbys, most urgent first."""
     waiting, troubled = [], []
@@ -98,8 +127,8 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
         names = one.volume_set.named_volumes
         if outlook := describe_outlook(state, one, now_ms):
             waiting.append((one, outlook))
-        elif problem := describe_problem(state, one, now_ms):
-            troubled.append(f"the standby of {volumes_named(names)} is not up to date: {problem}")
+        elif problem := standby_problem(state, one, now_ms):
+            troubled.append(f"the standby of {volumes_named(names)} has a problem: {problem}")
     warnings = [
         f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, is "
         f"{'down' if one.volume_set.node_id in state.nodes else 'removed'}; {outlook}; "

@@ -13,15 +13,11 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
-from cube.model.storage.standbys import (
-    ACKNOWLEDGED_FAILOVERS_MAX,
-    AcknowledgeFailover,
-    FenceFailover,
-)
+from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, set_of
-from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.failover_records import acknowledge
 from cube.statemachine.handlers.volume_operations import fail, late_failure, set_step
 
 
@@ -81,13 +77,5 @@ def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
     if failover.is_acknowledged:
         return Done(changed=False)
-    earlier = [one.id for one in draft.storage.failovers if one.is_acknowledged]
-    dropped = [*earlier, failover.id][:-ACKNOWLEDGED_FAILOVERS_MAX]
-    kept = tuple(
-        msgspec.structs.replace(one, is_acknowledged=True) if one is failover else one
-        for one in draft.storage.failovers
-        if one.id not in dropped
-    )
-    draft.storage = msgspec.structs.replace(draft.storage, failovers=kept)
-    announce(draft, "volume_failover_acknowledged", ", ".join(failover.names))
+    acknowledge(draft, failover)
     return Done()

@@ -30,7 +30,7 @@ from cube.model.storage.volumes import (
     volumes_of,
 )
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import standbys, volume_copies
+from cube.statemachine.handlers import failover_records, standbys, volume_copies
 
 # maximum number of records kept for volumes that no job uses any more
 RETIRED_MAX = 10_000
@@ -232,6 +232,9 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
     if not body.to and any(volume.lost_with for volume in matches):
         volume_copies.keep_moved_copies(draft, body.name)
+    elif not body.to and matches and not _is_recorded(draft, body.node_id, body.name):
+        series = storage.data_of(body.node_id, body.name).series
+        failover_records.detach_volume(draft, body.name, series)
     if not body.to and _is_unused_copy(draft, body):
         volume_copies.put_placeholder(draft, body.node_id, body.name, f"{draft.base.index}")
     prune_copies(draft)

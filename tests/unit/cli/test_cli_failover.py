@@ -195,6 +195,24 @@ async def test_failover_is_refused_with_the_reason(api: Served) -> None:
     assert "n1, which is down too" in await refusal()
 
 
+async def test_failover_to_a_closed_node_says_how_to_open_it(api: Served) -> None:
+    world, n1 = api.world, node_id(api.world, "n1")
+    copy_to_n1(world)
+    world.do(c.SetDrain(n1, 60_000))
+    assert "cube node undrain n1" in (await cube(api, "volume ls")).err
+    mark(world, "n2")
+    refused = (await cube(api, "volume failover data --dry-run")).err
+    assert "cube node undrain n1" in refused and "uncordon" not in refused
+    world.do(c.SetEligibility(n1, False))
+    assert "cube node uncordon n1" in (await cube(api, "volume failover data --dry-run")).err
+
+
+async def test_rm_without_purge_does_not_say_to_purge_again(api: Served) -> None:
+    mark(api.world, "n2")
+    done = await cube(api, "rm shop --yes --detach")
+    assert "n2 is down; a purge can delete it when n2 is back" in done.err, done.err
+
+
 async def test_failover_states_the_loss_and_is_shown_until_acknowledged(api: Served) -> None:
     world = api.world
     second = copy_to_n1(world)
@@ -404,7 +422,7 @@ async def test_job_status_shows_the_standby_and_failover_warnings_of_that_job(ap
         assert done.code == 0, done.err
         return done.out
 
-    assert "! the standby of volume data is not up to date" in await status()
+    assert "! the standby of volume data has a problem" in await status()
     second = copy_to_n1(world)
     assert "! " not in await status()
     mark(world, "n2")

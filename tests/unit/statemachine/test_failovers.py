@@ -13,7 +13,7 @@ from cube.model.resources import Resources
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import AcknowledgeFailover, FenceFailover
 from cube.model.storage.volumes import RelocateVolume
-from cube.statemachine.handlers import failovers, volume_copies
+from cube.statemachine.handlers import failover_records, volume_copies
 from cube.statemachine.snapshot import dump, load
 from cube.volumes.core.leftovers import leftovers
 from tests.support.builders import group, job
@@ -238,7 +238,7 @@ def test_limit_on_set_aside_copies_spares_those_of_failovers(
 
 
 def test_only_acknowledged_failovers_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failovers, "ACKNOWLEDGED_FAILOVERS_MAX", 1)
+    monkeypatch.setattr(failover_records, "ACKNOWLEDGED_FAILOVERS_MAX", 1)
     cluster = failed_back()
     assert cluster.do(AcknowledgeFailover("second")) == Done()
     assert cluster.do(AcknowledgeFailover("second")) == Done(changed=False)

@@ -100,7 +100,7 @@ def _why_kept(call: Call, state: ClusterState, item: Belonging, node: str) -> st
         case Kept.UNPROVEN:
             return f"only its name links it to the job; `cube {item.kind.value} rm` removes it"
         case Kept.NODE_DOWN:
-            return f"{node} is down; purge again when it is back"
+            return f"{node} is down; a purge can delete it when {node} is back"
         case Kept.NODE_UNKNOWN:
             return f"{node} was removed" if node else "its nodes are unknown; see `cube volume ls`"
         case Kept.UNMANAGED if item.kind is Kind.BACKUP:

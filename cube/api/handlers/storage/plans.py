@@ -45,7 +45,8 @@ from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.volume_drains import possible_moves
-from cube.statemachine.handlers.volume_operations import refusal
+from cube.scheduler.why.standbys import reopening_commands
+from cube.statemachine.handlers.volume_operations import TAKES_NO_TASKS, refusal
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.core.owners import changed_owners
 
@@ -65,6 +66,8 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     # The client sent no body, so do not report an invalid one.
     if rejection.reason is RejectReason.INVALID:
         raise Problem("refused", problem.detail, hint="cube volume ls")
+    if rejection.message.endswith(TAKES_NO_TASKS):
+        problem.hint = "\n".join(reopening_commands(state.nodes[request.target]))
     for other in state.storage.active():
         if any(other.uses(request.source, name) for name in request.names):
             problem.hint = f"wait for it, or stop it: cube volume cancel {request.names[0]}"

@@ -108,7 +108,7 @@ function Backup({ volume }) {
 
 function Standby({ volume: { standby } }) {
   if (!standby) return html`<span class="soft">off</span>`;
-  const word = !standby.outlook && STANDBY_WORDS[standby.status];
+  const word = !standby.outlook && (STANDBY_WORDS[standby.status] || (standby.problem && "cannot take over"));
   return html`${word && html`<${State} look="warn" word=${word} /> `}${standby.good_until && html`${standby.copy_node}, <${Ago} at=${standby.good_until} />`}
     ${standby.status === "starting" && html`<span class="soft">${standby.node}, making the first copy</span>`}${word && html` <span class="soft">${standby.problem}</span>`}`;
 }
