@@ -6,6 +6,7 @@ import contextlib
 import os
 import random
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -138,6 +139,8 @@ class Strike:
         for file in files:
             file.unlink()
             file.with_suffix(".rest").unlink(missing_ok=True)
+            # Otherwise a later power cut would bring the files back.
+            subprocess.run(["sync", file.parent], check=True)
 
     @contextlib.contextmanager
     def wrong_clock(self, agent: Agent) -> Iterator[None]:
