@@ -17,12 +17,13 @@ def skip_reason() -> str:
     return why_no_hosts()
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Yield a simulated network with three hosts, one node per host and four tasks.
 
     The tasks named `1t2`, `1t3` and `2t2` are in the network `shop`, and task `1t4` is in the
-    network `blog`.
+    network `blog`. Each module gets its own network, because some tests flush a host's firewall or
+    lose its default route, and the order of the modules differs from run to run.
     """
     if reason := skip_reason():
         pytest.skip(reason)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import select
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -201,20 +200,6 @@ def over_ipv6(lab: Lab) -> Iterator[Callable[..., socket.socket]]:
         lab.run(where, "ip", "address", "del", address, "dev", "eth0")
 
 
-def greeting(sock: socket.socket) -> str:
-    """Return the server's first message. Repeat a UDP request, since a datagram may be dropped."""
-    if sock.type == socket.SOCK_DGRAM:
-
-        def is_answered() -> bool:
-            if select.select([sock], [], [], SILENCE_S)[0]:
-                return True
-            sock.send(b"?")
-            return False
-
-        until(is_answered)
-    return sock.recv(100).decode()
-
-
 def test_ipv6_clients_reach_tasks_from_an_address_that_is_not_private(
     lab: Lab, over_ipv6: Callable[..., socket.socket]
 ) -> None:
@@ -230,7 +215,7 @@ def test_ipv6_clients_reach_tasks_from_an_address_that_is_not_private(
             for port, name in ((8091, "1t3"), (8092, "2t2"), (8093, "own")):
                 for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
                     sock = over_ipv6(port, kind)
-                    task, _saw, client = greeting(sock).split()
+                    task, _saw, client = sock.recv(100).decode().split()
                     assert task == name
                     assert IPv4Address(client) in IPv4Network("240.0.0.0/4")
                     assert kind == socket.SOCK_DGRAM or echoes_large_payload(sock)
