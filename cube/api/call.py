@@ -318,10 +318,14 @@ class Call:
         return self.identity.actor
 
     def slot_in(self, slots: ToolSlots) -> asyncio.Semaphore:
-        """Return the slots that the original caller may use, even if a node forwarded the request."""
+        """Return the slots that the original caller may use."""
+        return slots.of(is_operator=self.is_for_operator())
+
+    def is_for_operator(self) -> bool:
+        """Return True if the original caller is an operator, even if a node forwarded the request."""
         trust = self.api.cluster.state().trust
         _, is_operator = share_of(self.identity, self.request.headers, trust)
-        return slots.of(is_operator=is_operator)
+        return is_operator
 
     async def settle(self) -> None:
         """Wait until `state` is as fresh as the query requires. May raise Problem or Unavailable."""

@@ -13,7 +13,8 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
 class FakeLocalVolumes:
     """A fake LocalVolumes whose methods return the values stored in its fields.
 
-    usage() blocks forever for the volumes listed in `hanging`.
+    usage() and snapshots() block forever for the volumes listed in `hanging`. When cancelled, they
+    wait for `can_clean_up` if it is given, as the real methods wait for a helper container's removal.
     """
 
     sizes: dict[str, int] = field(default_factory=dict)
@@ -22,10 +23,18 @@ class FakeLocalVolumes:
     backups: list[VolumeSnapshot] = field(default_factory=list)
     repository_failure: VolumeFailed | None = None
     hanging: set[str] = field(default_factory=set)
+    can_clean_up: asyncio.Event | None = None
+
+    async def _hang(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if self.can_clean_up is not None:
+                await self.can_clean_up.wait()
 
     async def usage(self, engine_name: str) -> VolumeUsage | None:
         if engine_name in self.hanging:
-            await asyncio.Event().wait()
+            await self._hang()
         return VolumeUsage(self.sizes[engine_name], 10) if engine_name in self.sizes else None
 
     async def free_bytes(self) -> int:
@@ -35,6 +44,8 @@ class FakeLocalVolumes:
         return self.copied
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
+        if name in self.hanging:
+            await self._hang()
         await self.check_repository("")
         return [one for one in self.backups if name in one.series and id_ in ("", one.id)]
 

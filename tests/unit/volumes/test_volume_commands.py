@@ -16,7 +16,7 @@ from unittest import mock
 
 import pytest
 
-from cube.api.handlers.storage import space
+from cube.api.handlers.storage import snapshots, space
 from cube.cli.backup_time import parse_at
 from cube.cli.exits import CommandError
 from cube.client.client import Client
@@ -254,6 +254,24 @@ async def test_ls_shows_sizes_and_loss_when_a_measurement_hangs(
     assert "1 GiB – none yet lose everything" in data and "– – none yet" in wal
     assert (await shop.back_up()).code == 0
     assert "lose the last" in (await shop.run("volume ls")).out
+
+
+async def test_slow_removal_of_a_helper_container_does_not_delay_the_response(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(space, "MEASURE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(snapshots, "SNAPSHOTS_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(space, "FORWARDING_S", 20)
+    can_clean_up = asyncio.Event()
+    for volumes in (shop.n1, shop.n2):
+        volumes.hanging, volumes.can_clean_up = {"data"}, can_clean_up
+    try:
+        async with asyncio.timeout(60):
+            plan = await shop.run("volume move data n1 --dry-run")
+            assert plan.code == 0 and "could not be measured in time" in plan.out, plan.err
+            assert "did not respond within" in (await shop.run("volume restore data -y")).err
+    finally:
+        can_clean_up.set()
 
 
 @pytest.mark.parametrize(("hours", "snapshot"), [(None, NEW), (0, NEW), (3, NEW), (4, OLD)])

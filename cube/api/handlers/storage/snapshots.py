@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
+from functools import partial
 
 import msgspec
 
@@ -78,8 +78,11 @@ async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
     if call.api.volumes is None:
         return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
     try:
-        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.slot_in(call.api.repository_reads):
-            snapshots = await call.api.volumes.snapshots(name, id_)
+        snapshots = await call.api.repository_reads.run(
+            partial(call.api.volumes.snapshots, name, id_),
+            SNAPSHOTS_TIMEOUT_S,
+            is_operator=call.is_for_operator(),
+        )
     except TimeoutError:
         detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
         return SnapshotListing(failure=VolumeFailure(FailureCode.REPOSITORY, detail))

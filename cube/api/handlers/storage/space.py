@@ -71,15 +71,20 @@ async def _measure(
 ) -> VolumeSpace:
     free_bytes: int | None = None
     usages: dict[str, VolumeUsage | None] = {}
+
+    async def measure() -> None:
+        nonlocal free_bytes
+        free_bytes = await volumes.free_bytes()
+        for name in names:
+            try:
+                usages[name] = await volumes.usage(name)
+            except VolumeFailed as error:  # somebody else's volume stays unmeasured
+                if error.failure.code not in (FailureCode.FOREIGN, FailureCode.NOT_ASSIGNED):
+                    raise
+
+    slots = call.api.volume_measurements
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(MEASURE_TIMEOUT_S), call.slot_in(call.api.volume_measurements):
-            free_bytes = await volumes.free_bytes()
-            for name in names:
-                try:
-                    usages[name] = await volumes.usage(name)
-                except VolumeFailed as error:  # somebody else's volume stays unmeasured
-                    if error.failure.code not in (FailureCode.FOREIGN, FailureCode.NOT_ASSIGNED):
-                        raise
+        await slots.run(measure, MEASURE_TIMEOUT_S, is_operator=call.is_for_operator())
     return VolumeSpace(
         node=node.name,
         free_bytes=free_bytes,
