@@ -181,6 +181,10 @@ class GossipLoop:
         return self._heard_ms.get(node_id, 0)
 
     @property
+    def live_count(self) -> int:
+        return self._swim.live_count
+
+    @property
     def health_score(self) -> int:
         return self._swim.health_score
 

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
+from cube.asyncutil.timeouts import within
 from cube.cluster.core.following import Result, Source, Sources
 from cube.cluster.state_feed import StateFeed
 from cube.model.errors import BadPacket, Unavailable
@@ -25,6 +26,8 @@ from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
 LONG_POLL_MS = 1_000
 # how often to check whether this node should follow another node, and which one
 POLL_INTERVAL_S = 0.25
+# A voter that has a leader waits this many intervals, unless the log reports a change.
+VOTER_INTERVALS = 20
 # length of each sleep, kept short so that a pause can end early when a local caller awaits an entry
 STEP_S = 0.005
 # A voter that has had no leader for this long may have been removed from the cluster without being
@@ -72,6 +75,7 @@ class LogFollower:
         self._sources = Sources(node_id)
         self._next: LogPosition | None = None  # next log position to request from the source node
         self._has_more = False
+        self._is_source_current = False
         self._cached_candidates: list[Source] = []
         self._candidates_expire_ms = 0
         self._leaderless_since_ms: int | None = None
@@ -82,6 +86,8 @@ class LogFollower:
         # cluster
         self._is_removed = False
         self.source: str | None = None
+        self._status_changed = asyncio.Event()
+        log.watch(lambda _status: self._status_changed.set())
 
     async def run(self) -> None:
         while True:
@@ -98,11 +104,20 @@ class LogFollower:
                 )
             if choice is None:
                 self.source = self._next = None
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await self._rest()
             elif choice.at_ms > self._clock.monotonic_ms():
                 await self._pause(choice.at_ms)
             else:
                 await self._fetch_from(choice.address)
+
+    async def _rest(self) -> None:
+        """Wait until this node may have a reason to follow another node."""
+        self._status_changed.clear()
+        status = self._log.status()
+        if status.role is not RaftRole.LEARNER and status.leader is not None and not status.fault:
+            await within(VOTER_INTERVALS * POLL_INTERVAL_S, self._status_changed.wait())
+        else:
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _must_follow(self) -> bool:
         status = self._log.status()
@@ -121,7 +136,8 @@ class LogFollower:
     def _candidates(self, now_ms: int) -> list[Source]:
         """Return the nodes that this node could fetch log entries from.
 
-        The result is cached briefly to avoid scanning all nodes on every call.
+        The result is cached briefly to avoid scanning all nodes on every call. While a voter is
+        responding, only voters are returned, because they rank before all other nodes.
         """
         if now_ms < self._candidates_expire_ms:
             return self._cached_candidates
@@ -130,7 +146,12 @@ class LogFollower:
         voters = {voter.address for voter in status.voters}
         states = self._gossip_states()
         sources: dict[str, Source] = {}
-        for node in self._feed.state.nodes.values():
+        nodes = list(self._feed.state.nodes.values())
+        voter_nodes = [node for node in nodes if node.facts.member in voters]
+        follows_voter = self._is_source_current and any(
+            node.facts.http_address == self.source for node in voter_nodes
+        )
+        for node in voter_nodes if follows_voter else nodes:
             if node.id != self._node_id:
                 sources[node.facts.http_address] = Source(
                     node.facts.http_address,
@@ -138,7 +159,7 @@ class LogFollower:
                     is_leader=node.facts.member == status.leader,
                     is_voter=node.facts.member in voters,
                 )
-        for address in self._extra_addresses():
+        for address in () if follows_voter else self._extra_addresses():
             sources.setdefault(address, Source(address, is_voter=False))
         self._cached_candidates = list(sources.values())
         return self._cached_candidates
@@ -186,6 +207,7 @@ class LogFollower:
             result = Result.FINE if taken.is_current else Result.STALE
             self._sources.on_result(address, result, self._clock.monotonic_ms())
             self._next, self._has_more = taken.next, taken.is_more
+            self._is_source_current = taken.is_current
             self._is_removed = False
             if self.source != address:
                 _log.info("following source=%s index=%d", address, taken.next.index)

@@ -6,13 +6,17 @@ This module also builds the data that this node publishes through gossip.
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
+import math
 from collections.abc import Callable
 
 import msgspec
 
 from cube.cluster.gossip_loop import GossipLoop
+from cube.gossip.effects import MemberChanged
 from cube.gossip.member import META_BYTES_MAX, STATS_BYTES_MAX, Member
+from cube.gossip.swim import STATS_ROUNDS_MEMBERS_MAX
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
@@ -21,6 +25,7 @@ from cube.ports.cluster import MemberStats, MemberView
 STATS_INTERVAL_S = 5.0  # slightly stale values are good enough for dashboard gauges
 
 NAME_CHARS_MAX = 64
+DECODED_MAX = 1_024  # decoded values are cached, because all members are listed every second
 # bytes available for all text fields: STATS_BYTES_MAX minus the size of the numeric fields
 TEXTS_BYTES_MAX = 138
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -98,6 +103,7 @@ def encode_stats(stats: MemberStats) -> bytes:
     return data
 
 
+@functools.lru_cache(maxsize=DECODED_MAX)
 def decode_meta(data: bytes) -> Meta:
     try:
         return msgspec.msgpack.decode(data, type=Meta)
@@ -106,12 +112,21 @@ def decode_meta(data: bytes) -> Meta:
         return Meta("", "", "")
 
 
+@functools.lru_cache(maxsize=DECODED_MAX)
 def _decode_stats(data: bytes) -> MemberStats | None:
     try:
         decoded = msgspec.msgpack.decode(data, type=_Stats)
     except _UNREADABLE:
         return None
     return MemberStats(**{field: getattr(decoded, field) for field in _Stats.__struct_fields__})
+
+
+def stats_interval_s(members: int) -> float:
+    """Return the interval between a node's statistics.
+
+    Every member receives every update, so the interval grows with the size of the cluster.
+    """
+    return STATS_INTERVAL_S * max(1, math.ceil(members / STATS_ROUNDS_MEMBERS_MAX))
 
 
 class MemberList:
@@ -124,6 +139,11 @@ class MemberList:
         """Create the list. `measure` returns this node's statistics or raises Unavailable."""
         self._gossip = gossip
         self._measure = measure
+        self._states: dict[NodeId, GossipStatus] | None = None
+        gossip.subscribe(self._on_change)
+
+    def _on_change(self, _change: MemberChanged) -> None:
+        self._states = None
 
     async def run(self) -> None:
         """Publish this node's statistics through gossip every few seconds."""
@@ -133,11 +153,13 @@ class MemberList:
             # if measuring fails, other nodes keep this node's previous statistics
             except Unavailable as error:
                 _log.debug("not_measured reason=%s", error)
-            await asyncio.sleep(STATS_INTERVAL_S)
+            await asyncio.sleep(stats_interval_s(self._gossip.live_count))
 
     def states(self) -> dict[NodeId, GossipStatus]:
-        """Return the gossip status of each known member."""
-        return {id_: _STATES[state] for id_, state in self._gossip.states().items()}
+        """Return the gossip status of each known member. The caller must not modify the result."""
+        if self._states is None:
+            self._states = {id_: _STATES[state] for id_, state in self._gossip.states().items()}
+        return self._states
 
     def is_failing(self, node_id: NodeId) -> bool:
         member = self._gossip.member(node_id)

@@ -36,9 +36,9 @@ class Outbox:
         """Queue a packet, filling its spare space with the most urgent rumours."""
         self._effects.append(Send(address, self._with_rumours(packet, recipient)))
 
-    def send_rumours(self, address: str, recipient: NodeId) -> None:
+    def send_rumours(self, address: str, recipient: NodeId, *, with_stats: bool = True) -> None:
         """Queue a packet with the most urgent rumours, if there are any."""
-        packet = self._with_rumours(Gossip(self._roster.self_id), recipient)
+        packet = self._with_rumours(Gossip(self._roster.self_id), recipient, with_stats=with_stats)
         if packet.rumours:
             self._effects.append(Send(address, packet))
 
@@ -52,7 +52,9 @@ class Outbox:
         self._roster.changes.clear()
         return effects
 
-    def _with_rumours(self, packet: Carrier, recipient: NodeId) -> Carrier:
+    def _with_rumours(
+        self, packet: Carrier, recipient: NodeId, *, with_stats: bool = True
+    ) -> Carrier:
         free_bytes = PACKET_BYTES_MAX - len(encode(packet)) - _ARRAY_HEADER_GROWTH_BYTES
         rumours: tuple[Rumour, ...] = ()
         known = self._roster.members.get(recipient)
@@ -62,5 +64,7 @@ class Outbox:
             accusation = Rumour(liveness_of(known), NO_NODE)
             free_bytes -= rumour_bytes(accusation)
             rumours = (accusation,)
-        rumours += self._rumours.take(free_bytes, self._roster.live_count(), recipient)
+        rumours += self._rumours.take(
+            free_bytes, self._roster.live_count(), recipient, with_stats=with_stats
+        )
         return msgspec.structs.replace(packet, rumours=rumours)

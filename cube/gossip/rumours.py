@@ -52,6 +52,11 @@ class RumourQueue:
     def __len__(self) -> int:
         return len(self._entries)
 
+    @property
+    def has_life(self) -> bool:
+        """Return True if a rumour about a member's liveness or metadata is queued."""
+        return any(key[0] is Topic.LIFE for key in self._entries)
+
     def add_life(self, member: Member, accuser: NodeId = NO_NODE, *, with_meta: bool) -> None:
         """Queue a rumour about the member's address and liveness, replacing earlier ones."""
         self._drop(Topic.LIFE, member.node_id)
@@ -74,13 +79,16 @@ class RumourQueue:
     def clear(self) -> None:
         self._entries.clear()
 
-    def take(self, available_bytes: int, live_count: int, recipient: NodeId) -> tuple[Rumour, ...]:
+    def take(
+        self, available_bytes: int, live_count: int, recipient: NodeId, *, with_stats: bool = True
+    ) -> tuple[Rumour, ...]:
         """Return the most urgent rumours that fit, and increment their send counts.
 
         Rumours about the recipient itself are skipped. At most RUMOURS_MAX are returned.
         """
         taken: list[Rumour] = []
-        for entry in sorted(self._entries.values(), key=_Entry.urgency):
+        entries = [e for e in self._entries.values() if with_stats or e.topic is Topic.LIFE]
+        for entry in sorted(entries, key=_Entry.urgency):
             if (
                 len(taken) == RUMOURS_MAX - 1
             ):  # leave room for a rumour that tells the recipient it is suspected

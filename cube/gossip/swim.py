@@ -36,6 +36,9 @@ SEEDS_MAX = 64
 LEAVE_FANOUT = 10  # number of members that a leaving node notifies directly
 # above this cluster size, full syncs become less frequent each time the cluster doubles
 SYNC_SCALE_FROM = 32
+# In a larger cluster, some member always has new statistics, so gossip rounds for them would never
+# stop. There, statistics only fill the spare space of probes and their answers.
+STATS_ROUNDS_MEMBERS_MAX = 20
 IDLE_MS = 60_000  # tick interval while the gossip state machine is idle
 
 
@@ -100,7 +103,7 @@ class Swim:
         if self._last_tick_ms is None:
             return 0
         times = [self._last_tick_ms + IDLE_MS]
-        if self._rumours:
+        if self.has_pending_rumours:
             times.append(self._gossip_ms)
         if not self.has_left:
             others = (self._prober.next_tick_ms(), self._roster.next_expiry_ms())
@@ -117,11 +120,18 @@ class Swim:
 
     @property
     def has_pending_rumours(self) -> bool:
-        """Return True if rumours are waiting to be sent.
+        """Return True if rumours are waiting to be sent in a gossip round.
 
         A node that is leaving should wait until they have been sent.
         """
+        if self.live_count > STATS_ROUNDS_MEMBERS_MAX:
+            return self._rumours.has_life
         return bool(self._rumours)
+
+    @property
+    def live_count(self) -> int:
+        """Return the number of alive and suspect members, including this node."""
+        return self._roster.live_count()
 
     @property
     def health_score(self) -> int:
@@ -259,7 +269,7 @@ class Swim:
         self._reconnect_ms = max(self._reconnect_ms, now_ms)
 
     def _gossip_if_due(self, now_ms: int) -> None:
-        if not self._rumours or now_ms < self._gossip_ms:
+        if now_ms < self._gossip_ms or not self.has_pending_rumours:
             return
         self._gossip_ms = now_ms + self.settings.gossip_ms
         audience = self._roster.live_others() + self._roster.newly_dead(now_ms)
@@ -268,8 +278,9 @@ class Swim:
             self._rumours.clear()
             return
         count = min(self.settings.gossip_fanout, len(audience))
+        with_stats = self.live_count <= STATS_ROUNDS_MEMBERS_MAX
         for member in self._rng.sample(audience, count):
-            self._outbox.send_rumours(member.address, member.node_id)
+            self._outbox.send_rumours(member.address, member.node_id, with_stats=with_stats)
 
     def _sync_if_due(self, now_ms: int) -> None:
         if now_ms < self._sync_ms:

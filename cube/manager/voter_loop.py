@@ -37,6 +37,7 @@ from cube.ports.log import Log, LogStatus, Progress
 from cube.ports.remote import Redirected, RemoteNodes
 
 TICK_S = 0.25  # interval between checks of the voter set; a change of leader also triggers a check
+FOLLOWER_TICKS = 20  # other nodes wait this many ticks, unless the log reports a change
 # timeout for one membership change, including the wait for the previous change to finish
 STEP_MS = 5_000
 # delay after a failed membership change; the cause usually lasts longer than one tick
@@ -221,7 +222,8 @@ class VoterLoop:
                 if not await self._apply_step(decision.step):
                     await asyncio.sleep(RETRY_S)
                 continue
-            await within(TICK_S, self._status_changed.wait())
+            ticks = 1 if self._log.status().leads else FOLLOWER_TICKS
+            await within(ticks * TICK_S, self._status_changed.wait())
 
     def _voters(self) -> frozenset[str]:
         return frozenset(voter.address for voter in self._log.status().voters)

@@ -161,6 +161,9 @@ class NetworkLoop:
 
     async def _wait_for_change(self, state: ClusterState) -> None:
         """Wait until the state changes, the network is modified externally, or it is time to poll."""
+        if self.has_left and self.wanted is None:
+            await self._states.changed(state.index)  # only the state can add this node to a network
+            return
         if self._disturbed.is_set():
             return
         disturbed = asyncio.create_task(self._disturbed.wait())

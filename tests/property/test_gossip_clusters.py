@@ -7,8 +7,10 @@ import statistics
 
 import pytest
 
+from cube.cluster.member_list import stats_interval_s
 from cube.gossip.member import MemberState
 from cube.gossip.settings import GossipSettings
+from cube.gossip.swim import STATS_ROUNDS_MEMBERS_MAX
 from cube.model.ids import NodeId
 from tests.fakes.gossip_world import World
 
@@ -117,7 +119,7 @@ def test_node_stats_reach_nearly_all_members_before_the_next_update(size: int, l
 
     for stats in (b"first " * 15, b"second " * 15):
         publish(stats)
-        world.run(5_000)
+        world.run(round(1_000 * stats_interval_s(size)))
     last = b"second " * 15
     is_current = [m.stats == last for swim in world.nodes.values() for m in swim.members()]
     assert is_current.count(True) >= 0.97 * len(is_current)
@@ -273,3 +275,11 @@ def test_gossip_converges_once_random_faults_stop() -> None:
         world.run(2 * MINUTE_MS)
         assert world.all_alive(), world.story()
         assert [v for v in world.verdicts(DEAD) if v[0] > calm_ms] == []
+
+
+def test_stats_cause_no_extra_packets_in_a_large_cluster() -> None:
+    world = formed(7, STATS_ROUNDS_MEMBERS_MAX + 1)
+    world.run(MINUTE_MS)
+    for name, swim in world.nodes.items():
+        assert swim.set_stats(world.now_ms, name.encode()) == []
+        assert not swim.has_pending_rumours

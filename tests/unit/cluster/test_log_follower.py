@@ -195,6 +195,7 @@ def test_voter_polls_peers_for_log_entries_only_after_a_period_without_a_leader(
         assert len(world.asked) == request_count
         assert world.follower.source is None
         world.cluster.cut_off.add("me:7701")
+        world.cluster.settle()
         await asyncio.sleep(LEADERLESS_MS / 1000 - 0.5)
         assert len(world.asked) == request_count
         await until(lambda: len(world.asked) > request_count, 2)
