@@ -44,7 +44,7 @@ from cube.model.levels import usable
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import JoinRequest, MemberStats, MemberView
 from cube.ports.log import RaftRole
-from cube.scheduler.liveness import Liveness
+from cube.scheduler.liveness import Liveness, heartbeat_stretch_of
 from cube.trust.joining.join import find_others
 from cube.trust.joining.record import NodeRecord
 from cube.trust.joining.registration import Registration
@@ -294,6 +294,7 @@ class Node:
             leader_http=self._heartbeat_target,
             log_index=lambda: self.log.position().index,
             leases=leases,
+            stretch=lambda: heartbeat_stretch_of(self.state(), self.id),
         )
 
     def adopt(self, config: Config) -> None:

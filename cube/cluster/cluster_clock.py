@@ -57,7 +57,7 @@ class ClusterClock:
         """
         now_ms = self._own.monotonic_ms()
         if self._clocks is None:
-            self._clocks = Clocks(self.now_ms() - now_ms)
+            self._clocks = Clocks(self.now_ms() - now_ms, self._node_id)
         self._clocks.record(self._node_id, self._own.now_ms(), now_ms)
         is_agreed = self._clocks.agree(now_ms, nodes, last_ms)
         # Until a majority agrees, follow the local clock, which may still be corrected.
@@ -69,7 +69,7 @@ class ClusterClock:
     def record_clock(self, node_id: NodeId, wall_ms: int) -> int | None:
         """Record the wall clock from a node's heartbeat, and return how far that clock is ahead.
 
-        Return None if this node is not the leader or is not yet sure of the time.
+        Return None if this node is not the leader or is not yet sure of the time or the offset.
         """
         if self._clocks is None:
             return None
@@ -77,7 +77,7 @@ class ClusterClock:
         return self._clocks.off_ms(node_id) if self.is_synced else None
 
     def offset_of(self, node_id: NodeId) -> int:
-        return 0 if self._clocks is None else self._clocks.off_ms(node_id)
+        return 0 if self._clocks is None else self._clocks.off_ms(node_id) or 0
 
     def end(self) -> None:
         """Discard the collected clock readings, because another node is now the leader."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -34,7 +35,8 @@ class Leases:
 class Heartbeats:
     """A loop that reports this node's liveness and log index to the leader once a second.
 
-    The leader does not send heartbeats to itself, but it still renews its own lease.
+    The leader does not send heartbeats to itself, but it still renews its own lease. A node that
+    needs no lease sends only one heartbeat in every `stretch()` seconds.
     """
 
     def __init__(
@@ -45,7 +47,9 @@ class Heartbeats:
         leader_http: Callable[[], str | None],
         log_index: Callable[[], int],
         leases: Leases,
+        stretch: Callable[[], int] = lambda: 1,
     ) -> None:
+        self._stretch = stretch
         self._log_index = log_index
         self._node_id = node_id
         self._remote = remote
@@ -60,14 +64,17 @@ class Heartbeats:
 
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time
+        intervals = math.inf  # since the last heartbeat
         while True:
+            intervals += 1
             next_s = now_s() + HEARTBEAT_S  # a slow reply must not delay the next heartbeat
             self._send_now.clear()
             leader = self._leader_http()
-            if leader is not None:
-                await self._send_heartbeat(leader)
-            else:
+            if leader is None:
                 await self._renew_own_lease()
+            elif intervals >= self._stretch() or self._leases.wanted():
+                intervals = 0
+                await self._send_heartbeat(leader)
             await within(max(0.0, next_s - now_s()), self._send_now.wait())
 
     async def _send_heartbeat(self, leader: str) -> None:

@@ -27,12 +27,13 @@ from cube.ports.cluster import Proposed
 from cube.ports.log import Log, LogStatus, RaftRole
 from cube.scheduler import failovers
 from cube.scheduler.cron import jobs_that_ran_early
-from cube.scheduler.liveness import Liveness
+from cube.scheduler.liveness import Liveness, heartbeat_stretch
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
 from cube.statemachine.handlers.timekeeping import has_deadlines
 
 TICK_MS = 250  # interval between liveness checks; every state change also triggers planning
+FOLLOWER_TICKS = 20  # other nodes wait this many ticks, unless the log reports a change
 COALESCE_MS = 5  # a burst of task reports and job submissions is handled in a single plan
 # During a flood of task reports, each plan examines nearly the whole state. Pausing between plans
 # leaves two thirds of the event loop's time for other work, and delays planning by at most a
@@ -221,7 +222,8 @@ class LeaderLoop:
             else:
                 # Use a timeout, because a missed notification would stop a new leader from ever
                 # planning.
-                await within(TICK_MS / 1000, changed.wait())
+                ticks = 1 if status.role is RaftRole.LEADER else FOLLOWER_TICKS
+                await within(ticks * TICK_MS / 1000, changed.wait())
 
     def _leads(self, term: int) -> bool:
         status = self._log.status()
@@ -326,6 +328,7 @@ class LeaderLoop:
         """Check node liveness and propose status changes. Return how long the check took, in ms."""
         state = self._feed.state
         now_ms = self._clock.monotonic_ms()
+        liveness.stretch = heartbeat_stretch(state)
         liveness.on_heartbeat(self._node_id, now_ms)
         self.clock.adopt_majority_time(_live_node_count(state))
         with long_switch_interval():
@@ -337,6 +340,8 @@ class LeaderLoop:
                 _log.error("brake cause=%s", verdict.brake)
             self.brake = verdict.brake
         for node_id, status, reason in verdict.changes:
+            if self._clock.monotonic_ms() - now_ms - took_ms > NODE_CHECK_MS_MAX:
+                break  # the rest of the verdict is out of date, and the next check replaces it
             node = state.nodes[node_id]
             _log.info("node_status node=%s status=%s cause=%s", node.name, status, reason)
             await self._try_propose(SetNodeStatus(term, node_id, status, reason))

@@ -39,6 +39,8 @@ OWNERSHIP = 4
 BACKUPS = 4
 # From this level on, volume records say whether a purge must keep the volume.
 PURGE = 4
+# From this level on, the nodes of a large cluster send heartbeats less often.
+STRETCHED_HEARTBEATS = 4
 # A node that supports this level keeps its failed attempts, whatever the cluster's level is.
 KEPT_FAILURES = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.

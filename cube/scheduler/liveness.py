@@ -13,6 +13,9 @@ down quickly, because declaring a node down restarts its tasks elsewhere.
   ready after GOSSIP_LAG_MS of uninterrupted heartbeats (a firewall may block UDP but not HTTP),
   unless gossip suspects it.
 
+In a large cluster, heartbeats are sent less often (see `heartbeat_stretch`). The time that two
+missing heartbeats then take in addition is added to node_grace.
+
 A node in a planned restart (AnnounceRestart) stays suspect until it registers again or the restart
 times out. Its heartbeats are ignored, because heartbeats sent just before the restart cannot be
 distinguished from heartbeats sent after it.
@@ -25,18 +28,22 @@ still a member. Only a command ends membership.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 import msgspec
 
-from cube.model.cluster import Node
+from cube.model.cluster import ClusterState, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
+from cube.model.levels import STRETCHED_HEARTBEATS
 from cube.model.lifecycle import BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
 NODE_GRACE_MS = 5_000  # the default of `node_grace`
 HEARTBEATS_MISSING_MAX = 2  # number of missed heartbeats after which a node is considered suspect
+HEARTBEATS_PER_S_MAX = 50  # each costs the leader about a millisecond
+STRETCH_MAX = 10  # enough for 500 nodes
 GOSSIP_LAG_MS = 10_000  # after this long, uninterrupted heartbeats override gossip
 # This delay gives an operator time to free disk space. Kubernetes waits just as long before
 # evicting the pods of an unresponsive node.
@@ -46,6 +53,31 @@ NAMES_SHOWN_MAX = 5
 # The rule that at most half of the nodes may be declared down at once applies only if at least this
 # many nodes are failing. A single node can always be declared down, even in a two-node cluster.
 BRAKE_NODES_MIN = 2
+
+
+def stretch_for(node_count: int) -> int:
+    """Return the factor on the heartbeat interval that keeps the leader within its rate."""
+    return min(max(1, math.ceil(node_count / HEARTBEATS_PER_S_MAX)), STRETCH_MAX)
+
+
+def heartbeat_stretch(state: ClusterState) -> int:
+    """Return the factor by which nodes may lengthen the heartbeat interval in this cluster.
+
+    It is 1 as long as a node of an older release, which expects every heartbeat, could lead.
+    """
+    return stretch_for(len(state.nodes)) if state.level >= STRETCHED_HEARTBEATS else 1
+
+
+def heartbeat_stretch_of(state: ClusterState, node_id: NodeId) -> int:
+    """Return the factor by which this node lengthens its heartbeat interval if it needs no lease.
+
+    The home of a standby keeps the short interval, because a failover measures the lost writes up
+    to its last heartbeat.
+    """
+    stretch = heartbeat_stretch(state)
+    if stretch > 1 and any(standby.source == node_id for standby in state.storage.standbys):
+        return 1
+    return stretch
 
 
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
@@ -95,7 +127,8 @@ class Liveness:
     """A tracker of node heartbeats during one leadership term."""
 
     def __init__(self, node_grace_ms: int = NODE_GRACE_MS) -> None:
-        self._grace_ms = node_grace_ms
+        self.stretch = 1  # the caller keeps this equal to `heartbeat_stretch`
+        self._node_grace_ms = node_grace_ms
         self._heartbeat_ms = 1000
         self._since_ms = 0
         self._leader: NodeId | None = None
@@ -145,7 +178,13 @@ class Liveness:
 
         The result includes half an interval of slack, because heartbeats are never exactly on time.
         """
-        return HEARTBEATS_MISSING_MAX * self._heartbeat_ms + self._heartbeat_ms // 2
+        interval_ms = self._heartbeat_ms * self.stretch
+        return HEARTBEATS_MISSING_MAX * interval_ms + interval_ms // 2
+
+    @property
+    def _grace_ms(self) -> int:
+        """Return node_grace, plus the time by which stretching has lengthened the longest gap."""
+        return self._node_grace_ms + self._gap_ms - self._gap_ms // self.stretch
 
     def decide(
         self,
@@ -207,8 +246,12 @@ class Liveness:
         if last_ms is not None and silent_ms <= self._gap_ms:
             if gossip_status is GossipStatus.ALIVE:
                 return NodeStatus.READY, ""
+            # A stretched gap is long enough for a node to die in, so only a fresh heartbeat may
+            # overrule gossip.
+            is_fresh = silent_ms <= self._gap_ms // self.stretch
             if (
                 gossip_status is not GossipStatus.SUSPECT
+                and (is_fresh or node.status is NodeStatus.READY)
                 and mono_ms - self._steady_ms[node.id] >= GOSSIP_LAG_MS
             ):
                 return NodeStatus.READY, ""

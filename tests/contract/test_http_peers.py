@@ -365,3 +365,61 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     assert Own.clock_offsets == [-7]
     beat = b'{"node_id":"n","log_index":7,"clock_ms":5}'
     assert server.seen == [("POST", "/v1/internal/heartbeat", beat)] * 2
+
+
+async def test_late_heartbeat_keeps_its_connection_and_the_next_one_omits_the_clock(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Own:
+        def own_ms(self) -> int:
+            return 5
+
+        def set_offset(self, off_ms: int) -> None:
+            raise AssertionError("a late answer must be ignored")
+
+    may_answer, connections = asyncio.Event(), set()
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        connections.add(request.transport)
+        is_late = len(server.seen) == 1
+        await may_answer.wait()
+        return web.json_response({"clock_off_ms": -3_000} if is_late else {})
+
+    server.answer = answer
+    peers = HttpPeers(clock=Own())
+    monkeypatch.setattr(http_peers, "LATE_ANSWER_TIMEOUT_S", 60)
+    monkeypatch.setattr(http_peers, "HEARTBEAT_TIMEOUT_S", 0.05)
+    try:
+        with pytest.raises(Unavailable, match="no response"):
+            await peers.heartbeat(server.address, NodeId("n"), 7)
+        may_answer.set()
+        await asyncio.gather(*peers._requests)
+        monkeypatch.setattr(http_peers, "HEARTBEAT_TIMEOUT_S", 60)
+        for _ in range(2):
+            await peers.heartbeat(server.address, NodeId("n"), 7)
+    finally:
+        await peers.close()
+    assert len(connections) == 1
+    assert [b"clock_ms" in body for _, _, body in server.seen] == [True, False, True]
+
+
+async def test_late_log_request_keeps_its_connection(
+    peers: HttpPeers, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_answer, connections = asyncio.Event(), set()
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        connections.add(request.transport)
+        await may_answer.wait()
+        return web.Response(body=b"entries")
+
+    server.answer = answer
+    monkeypatch.setattr(http_peers, "LATE_ANSWER_TIMEOUT_S", 60)
+    monkeypatch.setattr(http_peers, "LOG_LATE_S", 0.05)
+    with pytest.raises(Unavailable, match="no response"):
+        await peers.log(server.address, LOG_REQUEST)
+    may_answer.set()
+    await asyncio.gather(*peers._requests)
+    monkeypatch.setattr(http_peers, "LOG_LATE_S", 60)
+    assert await peers.log(server.address, LOG_REQUEST) == b"entries"
+    assert (len(server.seen), len(connections)) == (2, 1)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import TypeVar
 
 import aiohttp
 import msgspec
 
+from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
@@ -20,8 +22,11 @@ from cube.ports.remote import ComparedState, NodeRemoved, Redirected
 from cube.statemachine.divergence import Judged
 from cube.tls import explain_date_error
 
-# shorter than the one-second heartbeat interval, so that heartbeats never pile up
+# shorter than the one-second heartbeat interval, so that a late answer never delays the next one
 HEARTBEAT_TIMEOUT_S = 0.9
+# A late answer to a heartbeat or a log request is still read, and then ignored. Abandoning the
+# request would close its connection, and cost an overloaded peer a TLS handshake each time.
+LATE_ANSWER_TIMEOUT_S = 5.0
 JOIN_TIMEOUT_S = 5.0
 # The timeout is short because a user is waiting for a listing and the progress data is optional.
 PROGRESS_TIMEOUT_S = 2.0
@@ -78,6 +83,8 @@ class HttpPeers:
         self._session: aiohttp.ClientSession | None = None
         self._scheme = "http" if tls is None else "https"
         self._tls: ssl.SSLContext | bool = True if tls is None else tls
+        self._requests: set[asyncio.Task[bytes]] = set()  # requests that are still unanswered
+        self._slow_leader: str | None = None  # the address, if the last heartbeat's answer was late
 
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
@@ -90,6 +97,9 @@ class HttpPeers:
         )
 
     async def close(self) -> None:
+        for request in self._requests:
+            request.cancel()
+        await asyncio.gather(*self._requests, return_exceptions=True)
         if self._session is not None:
             await self._session.close()
             self._session = None
@@ -124,11 +134,12 @@ class HttpPeers:
         beat: dict[str, object] = {"node_id": node_id, "log_index": log_index}
         if wants_lease:
             beat["wants_lease"] = True
-        if self._clock is not None:
+        # A reading that waits in a queue would make this node's clock appear to be behind.
+        if self._clock is not None and address != self._slow_leader:
             beat["clock_ms"] = self._clock.own_ms()
         if self._state is not None:
             beat["state"] = self._state.own_digest()
-        body = await self._call("POST", address, "heartbeat", beat, HEARTBEAT_TIMEOUT_S)
+        body = await self._post_heartbeat(address, beat)
         if self._clock is None and self._state is None and not wants_lease:
             return None
         reply = decoded(body, _HeartbeatReply, address)
@@ -138,18 +149,45 @@ class HttpPeers:
             self._clock.set_offset(reply.clock_off_ms)
         return reply.lease_index if wants_lease else None
 
+    async def _post_heartbeat(self, address: str, beat: object) -> bytes:
+        request = self._start(self._call("POST", address, "heartbeat", beat, LATE_ANSWER_TIMEOUT_S))
+        await asyncio.wait({request}, timeout=HEARTBEAT_TIMEOUT_S)
+        self._slow_leader = None if request.done() else address
+        if not request.done():
+            raise Unavailable(f"no response from {address} within {HEARTBEAT_TIMEOUT_S}s")
+        return request.result()
+
     async def log(self, address: str, request: LogRequest) -> bytes:
-        idle_timeout_s = request.wait_ms / 1000 + LOG_LATE_S
-        return await self._call(
-            "GET",
-            address,
-            "log",
-            None,
-            idle_timeout_s,
-            query=_log_query(request),
-            total_s=idle_timeout_s + LOG_TRANSFER_S,
-            bytes_max=FEED_BYTES_MAX,
+        wait_s, has_begun = request.wait_ms / 1000, asyncio.Event()
+        fetch = self._start(
+            self._call(
+                "GET",
+                address,
+                "log",
+                None,
+                wait_s + LATE_ANSWER_TIMEOUT_S,
+                query=_log_query(request),
+                total_s=wait_s + LOG_TRANSFER_S,
+                bytes_max=FEED_BYTES_MAX,
+                on_response=has_begun.set,
+            )
         )
+        fetch.add_done_callback(lambda _: has_begun.set())
+        if not await within(wait_s + LOG_LATE_S, has_begun.wait()):
+            raise Unavailable(f"no response from {address} within {wait_s + LOG_LATE_S}s")
+        return await fetch
+
+    def _start(self, call: Coroutine[None, None, bytes]) -> asyncio.Task[bytes]:
+        """Start a request that goes on if its caller stops waiting, until it ends or close()."""
+        request = asyncio.create_task(call)
+        self._requests.add(request)
+        request.add_done_callback(self._forget)
+        return request
+
+    def _forget(self, request: asyncio.Task[bytes]) -> None:
+        self._requests.discard(request)
+        if not request.cancelled():
+            request.exception()  # keeps asyncio from logging the failure of a late request
 
     async def state(self, address: str) -> bytes:
         return await self._call(
@@ -181,6 +219,7 @@ class HttpPeers:
         query: Mapping[str, str] | None = None,
         total_s: float | None = None,
         bytes_max: int = ANSWER_BYTES_MAX,
+        on_response: Callable[[], None] = lambda: None,
     ) -> bytes:
         """Send a request to a peer and return the response body.
 
@@ -199,6 +238,7 @@ class HttpPeers:
                 timeout=aiohttp.ClientTimeout(total=total_s or timeout_s, sock_read=timeout_s),
                 allow_redirects=False,
             ) as response:
+                on_response()
                 answer = await read_body(response, bytes_max)
                 status = response.status
         except aiohttp.ClientConnectorError as error:

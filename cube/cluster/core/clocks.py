@@ -7,7 +7,9 @@ clocks. Otherwise it jumps to the nearest median. As a result, one wrong clock o
 effect. If there are two clocks and one of them jumps, cluster time keeps following the other.
 
 A delayed heartbeat makes the sender's clock appear slow, so the largest of the last few epochs is
-used.
+used. An overloaded leader receives all heartbeats late, and must not conclude that its own clock is
+ahead. A clock that is behind by no more than a heartbeat can be delayed therefore counts only after
+several readings.
 """
 
 from __future__ import annotations
@@ -18,19 +20,26 @@ from collections.abc import Iterable
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
+from cube.scheduler.liveness import stretch_for
 
 # number of clock samples kept per node; with this many, at least one should have arrived with
 # minimal delay
 SAMPLES_MAX = 8
-SILENT_MS_MAX = 5_000  # a node's clock is ignored if the node has been silent for longer than this
+SAMPLES_MIN = 3  # readings needed to tell a clock that is slightly behind from a late heartbeat
+DELAY_MS_MAX = 10_000  # a reading that is further behind than this is not explained by a delay
+# A node's clock is ignored if the node has been silent for longer than this. The time is stretched
+# together with the heartbeat interval.
+SILENT_MS_MAX = 5_000
 NAMED_MAX = 5  # maximum number of nodes named in a warning
 
 
 class Clocks:
     """Recent clock readings from all nodes. `epoch_ms` is the epoch of the agreed time."""
 
-    def __init__(self, epoch_ms: int) -> None:
+    def __init__(self, epoch_ms: int, leader: NodeId | None = None) -> None:
+        """Start from `epoch_ms`. The readings of `leader` are local, and so are never delayed."""
         self.epoch_ms = epoch_ms
+        self._leader = leader
         # maps each node to the time of its last heartbeat and its recent clock epochs
         self._readings: dict[NodeId, tuple[int, deque[int]]] = {}
 
@@ -38,10 +47,9 @@ class Clocks:
         """Record a node's wall clock reading, received at the monotonic time `now_ms`."""
         epoch_ms = wall_ms - now_ms
         _, epochs = self._readings.get(node_id, (0, deque[int](maxlen=SAMPLES_MAX)))
-        if epochs and max(epochs) - epoch_ms > TIME_OFF_MS:
-            # the node's clock must have been set back, because a heartbeat is never delayed this
-            # long
-            epochs.clear()
+        drop_ms_max = TIME_OFF_MS if node_id == self._leader else DELAY_MS_MAX
+        if epochs and max(epochs) - epoch_ms > drop_ms_max:
+            epochs.clear()  # the node's clock has been set back
         epochs.append(epoch_ms)
         self._readings[node_id] = (now_ms, epochs)
 
@@ -53,12 +61,13 @@ class Clocks:
         unless it shows a time before `last_ms`. This choice may delay scheduled work, but never
         makes a lease expire early.
         """
+        silent_ms_max = SILENT_MS_MAX * stretch_for(nodes)
         self._readings = {
             node_id: (at_ms, epochs)
             for node_id, (at_ms, epochs) in self._readings.items()
-            if now_ms - at_ms <= SILENT_MS_MAX
+            if now_ms - at_ms <= silent_ms_max
         }
-        found = sorted(max(epochs) for _, epochs in self._readings.values())
+        found = sorted(epoch for epoch in map(self._epoch_of, self._readings) if epoch is not None)
         has_majority = 2 * len(found) > nodes
         if has_majority:
             lower, upper = found[(len(found) - 1) // 2], found[len(found) // 2]
@@ -68,10 +77,21 @@ class Clocks:
                 self.epoch_ms = lower if lower + now_ms >= last_ms - TIME_OFF_MS else upper
         return has_majority
 
-    def off_ms(self, node_id: NodeId) -> int:
-        """Return how far a node's clock is ahead (negative if behind), or 0 if it has not reported."""
-        reading = self._readings.get(node_id)
-        return 0 if reading is None else max(reading[1]) - self.epoch_ms
+    def off_ms(self, node_id: NodeId) -> int | None:
+        """Return how far a node's clock is ahead (negative if behind), or None if that is unknown."""
+        epoch_ms = self._epoch_of(node_id)
+        return None if epoch_ms is None else epoch_ms - self.epoch_ms
+
+    def _epoch_of(self, node_id: NodeId) -> int | None:
+        """Return the epoch of a node's clock, or None if its few readings may all have been late."""
+        if node_id not in self._readings:
+            return None
+        _, epochs = self._readings[node_id]
+        epoch_ms = max(epochs)
+        may_be_late = node_id != self._leader and len(epochs) < SAMPLES_MIN
+        if may_be_late and TIME_OFF_MS // 2 < self.epoch_ms - epoch_ms <= DELAY_MS_MAX:
+            return None
+        return epoch_ms
 
 
 def is_off(off_ms: int) -> bool:

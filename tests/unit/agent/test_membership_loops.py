@@ -230,6 +230,30 @@ def test_slow_leader_does_not_lengthen_the_heartbeat_interval() -> None:
     assert len(at_s) == 10
 
 
+@pytest.mark.parametrize(("wants_lease", "count"), [(False, 3), (True, 10)])
+def test_heartbeat_interval_is_stretched_only_if_no_lease_is_needed(
+    wants_lease: bool, count: int
+) -> None:
+    remote = FakeRemote()
+    remote.beats["one"] = lambda _: None
+
+    async def main() -> None:
+        beats = Heartbeats(
+            node_id=ME,
+            remote=remote,
+            leader_http=lambda: "one",
+            log_index=lambda: 1,
+            leases=leases([wants_lease], []),
+            stretch=lambda: 4,
+        )
+        running = asyncio.create_task(beats.run())
+        await asyncio.sleep(9.5 * HEARTBEAT_S)
+        running.cancel()
+
+    run_virtual(main())
+    assert len(remote.asked) == count
+
+
 def leases(wanted: list[bool], given: list[tuple[int, int]], here: int | None = None) -> Leases:
     async def ask_here() -> int | None:
         return here

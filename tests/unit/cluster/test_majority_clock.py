@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from cube.cluster.core.clocks import SAMPLES_MAX, SILENT_MS_MAX, Clocks, wrong_clocks
+from cube.cluster.core.clocks import (
+    DELAY_MS_MAX,
+    SAMPLES_MAX,
+    SAMPLES_MIN,
+    SILENT_MS_MAX,
+    Clocks,
+    wrong_clocks,
+)
 from cube.model.ids import NodeId
 
 HOUR_MS = 3_600_000
@@ -26,7 +33,7 @@ def test_cluster_time_follows_the_majority_of_clocks(
     offs_ms: tuple[int, ...], right_ms: int
 ) -> None:
     clocks = Clocks(0)
-    for number, off_ms in enumerate(offs_ms):
+    for number, off_ms in list(enumerate(offs_ms)) * SAMPLES_MIN:
         clocks.record(NodeId(str(number)), 1_000 + off_ms, 1_000)
     assert not clocks.agree(1_000, 2 * len(offs_ms))
     assert clocks.epoch_ms == 0
@@ -62,7 +69,19 @@ def test_clock_offset_ignores_slow_heartbeats_but_detects_a_backward_jump() -> N
         took_ms = 800 if number else 2
         clocks.record(node, 1_000 * number, 1_000 * number + took_ms)
     assert clocks.off_ms(node) == -2
-    clocks.record(node, 9_000 - 1_500, 9_000)
+    clocks.record(node, 9_000 - 2 * DELAY_MS_MAX, 9_000)
+    assert clocks.off_ms(node) == -2 * DELAY_MS_MAX
+
+
+def test_small_backward_jump_counts_once_the_earlier_readings_are_gone() -> None:
+    leader, node = NodeId("leader"), NodeId("a")
+    clocks = Clocks(0, leader)
+    for one in (leader, node):
+        clocks.record(one, 0, 0)
+        clocks.record(one, 0, 1_500)
+    assert (clocks.off_ms(leader), clocks.off_ms(node)) == (-1_500, 0)
+    for _ in range(SAMPLES_MAX - 1):
+        clocks.record(node, 0, 1_500)
     assert clocks.off_ms(node) == -1_500
 
 
@@ -70,7 +89,7 @@ def test_clock_of_a_node_that_stopped_sending_heartbeats_is_ignored() -> None:
     clocks = Clocks(0)
     clocks.record(NodeId("a"), HOUR_MS, 0)
     assert not clocks.agree(SILENT_MS_MAX + 1, 1)
-    assert (clocks.epoch_ms, clocks.off_ms(NodeId("a"))) == (0, 0)
+    assert (clocks.epoch_ms, clocks.off_ms(NodeId("a"))) == (0, None)
 
 
 def test_clock_warning_names_each_skewed_node_and_its_offset() -> None:

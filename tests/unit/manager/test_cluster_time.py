@@ -370,3 +370,24 @@ def test_reelected_leader_does_not_reuse_the_wrong_time_from_its_earlier_term() 
         await asyncio.gather(running, return_exceptions=True)
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize("has_earlier_readings", [True, False])
+def test_late_heartbeats_change_neither_cluster_time_nor_clock_offsets(
+    has_earlier_readings: bool,
+) -> None:
+    """A leader whose own clock appears to be wrong would hand leadership over."""
+
+    async def main() -> None:
+        own, others = VirtualClock(), (NodeId("id-n2"), NodeId("id-n3"))
+        time = ClusterClock(ME, own)
+        time.set_offset(0)
+        time.adopt_majority_time(3)
+        for late_ms in (0, 3_000, 2_000) if has_earlier_readings else (3_000, 2_000):
+            for node_id in others:
+                assert not time.record_clock(node_id, own.now_ms() - late_ms)
+            time.adopt_majority_time(3)
+            assert (time.offset_of(ME), time.now_ms()) == (0, own.now_ms())
+            await asyncio.sleep(1)
+
+    run_virtual(main())

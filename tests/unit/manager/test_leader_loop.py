@@ -219,6 +219,36 @@ def test_silent_node_is_marked_down_and_its_tasks_are_replaced() -> None:
     run_with_leader(test)
 
 
+def test_slow_leader_does_not_mark_nodes_that_have_recovered_in_the_meantime() -> None:
+    others = [NodeId(f"id-n{number}") for number in range(2, 8)]
+
+    async def test(leader: Leader) -> None:
+        await leader.with_job(nodes=tuple(f"n{number}" for number in range(1, 8)))
+        propose = leader.loop._propose
+
+        async def slowly(body: c.Body, *, actor: str = "") -> Proposed:
+            await asyncio.sleep(2)
+            for node_id in others:
+                leader.loop.heartbeat(node_id)
+            return await propose(body, actor=actor)
+
+        def marked() -> set[NodeId]:
+            return {body.node_id for body in leader.proposed if isinstance(body, c.SetNodeStatus)}
+
+        await until(lambda: bool(leader.feed.state.tasks))
+        for node_id in others:
+            leader.loop.heartbeat(node_id)
+        leader.loop._propose = slowly
+        await until(lambda: bool(marked()), seconds=10)
+        for _ in range(10):
+            await asyncio.sleep(1)
+            for node_id in others:
+                leader.loop.heartbeat(node_id)
+        assert len(marked()) == 1
+
+    run_with_leader(test)
+
+
 def test_leader_warns_and_marks_no_node_down_while_most_nodes_are_unresponsive() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=3, nodes=("n1", "n2", "n3"))

@@ -9,15 +9,19 @@ import immutables
 import msgspec
 import pytest
 
-from cube.model.cluster import Node
+from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
+from cube.model.levels import STRETCHED_HEARTBEATS
 from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
+from cube.model.storage.standbys import Standby
 from cube.scheduler.liveness import (
     GOSSIP_LAG_MS,
     HEARD_BY_GOSSIP_ONLY_MS,
     Liveness,
     Verdict,
     brake_warning,
+    heartbeat_stretch,
+    heartbeat_stretch_of,
 )
 from tests.support.builders import facts
 
@@ -61,10 +65,10 @@ class World:
         return verdict
 
     def run(self, ms: int) -> None:
-        """Advance the clock, sending heartbeats every second and checking liveness every 250 ms."""
+        """Advance the clock, sending heartbeats when they are due and checking liveness every 250 ms."""
         for _ in range(ms // 250):
             self.now_ms += 250
-            if self.now_ms % 1000 == 0:
+            if self.now_ms % (1000 * self.liveness.stretch) == 0:
                 for node_id in self.beating:
                     self.liveness.on_heartbeat(node_id, self.now_ms)
             self.decide()
@@ -300,3 +304,39 @@ def test_node_that_resumes_heartbeats_stops_counting_towards_a_mass_failure() ->
     node = world.nodes[node_id]
     assert (node.status, node.status_reason) == (SUSPECT, "gossip says suspect")
     assert [world.status(n) for n in (2, 3)] == [DOWN, DOWN]
+
+
+def state_of(count: int, level: int = STRETCHED_HEARTBEATS) -> ClusterState:
+    return ClusterState(nodes=immutables.Map(World(count).nodes), level=level)
+
+
+@pytest.mark.parametrize(("count", "stretch"), [(0, 1), (50, 1), (51, 2), (100, 2), (600, 10)])
+def test_heartbeats_are_stretched_only_in_large_clusters_without_older_releases(
+    count: int, stretch: int
+) -> None:
+    assert heartbeat_stretch(state_of(count)) == stretch
+    assert heartbeat_stretch(state_of(count, STRETCHED_HEARTBEATS - 1)) == 1
+
+
+def test_home_of_a_standby_does_not_stretch_its_heartbeats() -> None:
+    state, home, target = state_of(100), NodeId("id-n1"), NodeId("id-n2")
+    standby = Standby(id="s", source=home, target=target, names=("db",), source_copy_ids=("",))
+    storage = msgspec.structs.replace(state.storage, standbys=(standby,))
+    state = msgspec.structs.replace(state, storage=storage)
+    assert [heartbeat_stretch_of(state, node_id) for node_id in (home, target)] == [1, 2]
+
+
+def test_stretched_heartbeats_lengthen_the_time_until_a_node_is_suspect_or_down() -> None:
+    world = World(4)
+    world.liveness.stretch = 10
+    world.run(30_000)
+    world.beating -= {NodeId("id-n1"), NodeId("id-n2")}
+    world.gossip[NodeId("id-n1")] = GossipStatus.SUSPECT
+    world.run(3_000)
+    world.gossip[NodeId("id-n1")] = GossipStatus.DEAD
+    world.run(22_000)
+    assert [world.status(number) for number in (1, 2, 3)] == [SUSPECT, READY, READY]
+    world.run(2_250)
+    assert [world.status(number) for number in (1, 2, 3)] == [SUSPECT, SUSPECT, READY]
+    world.run(250)
+    assert world.status(1) is DOWN
