@@ -157,6 +157,9 @@ class FileJournal:
         elif not self._buffer and not self._is_closed:
             try:
                 self._write_batch([])
+                # The next batch's marker will claim that this one is on disk.
+                if self._fsync:
+                    os.fdatasync(self._fd)
             except OSError as error:
                 self.fail(error)
             self._is_closed = True
