@@ -150,17 +150,17 @@ class Replication:
     def _ack(self, peer: Peer, next_index: int, *, success: bool, reset: bool) -> None:
         """Queue an acknowledgement for flush_acks().
 
-        A positive acknowledgement also covers all earlier positive acknowledgements.
+        A positive acknowledgement also covers all earlier positive acknowledgements. Of several
+        rejections, the one that reaches furthest back is kept. The messages after a conflict are
+        rejected only because they leave a gap, and their index would lead to the same conflict.
         """
         term = self._member.term
         queued_ack = self._acks.get(peer)
-        if (
-            success
-            and queued_ack is not None
-            and queued_ack["success"]
-            and queued_ack["term"] == term
-        ):
-            next_index = max(next_index, queued_ack["next_node_idx"])
+        if queued_ack is not None and queued_ack["term"] == term:
+            if success and queued_ack["success"]:
+                next_index = max(next_index, queued_ack["next_node_idx"])
+            elif reset and queued_ack["reset"]:
+                next_index = min(next_index, queued_ack["next_node_idx"])
         self._acks[peer] = {
             "type": "next_node_idx",
             "term": term,
