@@ -3,7 +3,10 @@
 PySyncObj has no pre-vote, so a member that was cut off returns with a higher term and deposes a
 healthy leader. This module adds pre-vote: a member first asks whether it could win (Raft
 dissertation §9.6). A member that is in contact with a leader grants no votes. A peer in an old term
-is sent the new term. A member that is joining or was removed never campaigns.
+is sent the new term.
+
+A member campaigns only if its own log lists it as a voter. It does not wait for that entry to be
+committed: a new voter may have the longest log, and then nobody else can win (dissertation §4.1).
 
 When a leader's process dies, its connections close. The followers then wait a short random time
 instead of the election timeout. If only one connection broke, pre-vote protects the leader, because
@@ -40,23 +43,15 @@ def wall_s() -> int:
 class Election:
     """The policy for when PySyncObj may hold an election and which votes count."""
 
-    def __init__(self, member: Member, *, is_joining: bool, is_restarted: bool) -> None:
-        """Set up the election state.
-
-        `is_joining` means that this member's addition as a voter is not yet committed.
-        `is_restarted` means that it has a log from an earlier run.
-        """
+    def __init__(self, member: Member, *, is_restarted: bool) -> None:
+        """Set up the election state. `is_restarted` means that the log is from an earlier run."""
         self._member = member
         self._transport = member.transport
-        self.is_joining = is_joining
         self._is_restarted = is_restarted
         self._pre_votes: set[str] = set()
         self._pre_vote_term = -1  # the term in which `_pre_votes` were requested
         self._votes: set[tuple[int, str]] = set()  # (term, voter) of each counted vote
         self._may_campaign = False  # True while PySyncObj is allowed to hold an election
-
-    def on_joined(self) -> None:
-        self.is_joining = False
 
     def step(self, *, is_late: bool) -> None:
         """Start an election campaign if one is due.
@@ -64,7 +59,7 @@ class Election:
         `is_late` means that there may still be unread messages from peers.
         """
         member, now = self._member, monotonic()
-        is_electable = member.is_voter and not self.is_joining and not member.journal.fault
+        is_electable = member.is_voter and not member.journal.fault
         has_majority = len(self._pre_votes) + 1 >= member.quorum_size
         if member.is_leader:
             self._may_campaign = False

@@ -96,17 +96,17 @@ class RaftNode:
             cluster = f"{cluster}/{file.lineage}" if file.lineage else cluster
             self.transport = PeerTransport(address, cluster, tls, listen_at, at=at, find=find)
             self.member = Member(address, self.journal, voters, self.transport, settings)
-            self._create_components(replica, stamp, is_joining=file.joining)
+            # True until this member's addition as a voter is committed
+            self._is_joining = file.joining
+            self._create_components(replica, stamp)
             self.applier.recover(data)
         except BaseException:
             os.close(self._lock_fd)
             raise
         if address in self.member.configuration.at(self.member.applied_index):
-            self.election.on_joined()  # the snapshot or the log may be newer than the `member` file
+            self._is_joining = False  # the snapshot or the log may be newer than the `member` file
 
-    def _create_components(
-        self, replica: Replica, stamp: Callable[[], int], *, is_joining: bool
-    ) -> None:
+    def _create_components(self, replica: Replica, stamp: Callable[[], int]) -> None:
         member, snapshots = self.member, self.snapshots
         self._recovered_index = member.commit_index
         self._listened_at = 0.0  # when peers' messages were last read
@@ -114,9 +114,7 @@ class RaftNode:
         self.applier = Applier(member, snapshots, replica, self._on_voters_committed)
         self.compaction = Compaction(member, snapshots, replica)
         self.replication = Replication(member, snapshots, self.applier.install_snapshot)
-        self.election = Election(
-            member, is_joining=is_joining, is_restarted=self._recovered_index > 1
-        )
+        self.election = Election(member, is_restarted=self._recovered_index > 1)
         self.proposals = Proposals(member, self.replication, self.applier, stamp)
         self.membership = Membership(member, self.replication, self.proposals)
         self.transfer = LeadershipTransfer(member)
@@ -147,8 +145,8 @@ class RaftNode:
         logger.info(
             "raft_voters index=%d voters=%s", member.applied_index, ",".join(sorted(voters))
         )
-        if self.election.is_joining and member.address in voters:
-            self.election.on_joined()
+        if self._is_joining and member.address in voters:
+            self._is_joining = False
             founders = tuple(sorted(member.configuration.current))
             file = MemberFile(member.address, founders, joining=False, lineage=self.lineage)
             try:
