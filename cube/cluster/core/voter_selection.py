@@ -18,6 +18,11 @@ remain and the removal lets the cluster survive one more failure. The dead voter
 its replacement is added. That way, the replacement can fail without harm until it is a voter, and
 the same live voters form the quorum before and after the removal.
 
+With three voters, the order is reversed. Removing the dead voter first would leave two, who are
+both needed for every election. If one of them were lost, or had just been lost unnoticed, even the
+return of the removed voter would not help. With the replacement added first, any three of the four
+can elect a leader. The cost is that the replacement must not fail between the two changes.
+
 If the number of voters is odd, voters are added only when two learners are ready. An even number
 tolerates no more failures than the odd number below it, so it should be temporary.
 
@@ -166,6 +171,7 @@ def decide(view: LeaderView) -> Decision:
     ready = _ready_learners(view)
     step = (
         _replace_departed_leader(view, ready)
+        or _add_before_removing(view, wanted, ready)
         or _remove_gone_or_dead(view, wanted, is_replaceable=bool(ready))
         or _remove_surplus(view, wanted)
         or _add(view, wanted, ready)
@@ -270,6 +276,17 @@ def _replace_resting_leader(view: LeaderView) -> Step | None:
     successors = [member.address for member in _successors(view) if not member.is_unfit_to_lead]
     why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock, or keeps failing"
     return TransferLeadership(successors[0], why) if successors else None
+
+
+def _add_before_removing(view: LeaderView, wanted: int, ready: list[Member]) -> Step | None:
+    """Return a step that adds the replacement for a dead voter, if there are only three voters."""
+    voters = [view.members[address] for address in sorted(view.voters)]
+    if len(voters) != 3 or wanted < 3 or not all(voter.is_registered for voter in voters):
+        return None
+    dead = [voter.address for voter in voters if view.is_dead(voter.address)]
+    if not dead or not ready:
+        return None
+    return AddVoter(ready[0].address, _why_removed(view, dead[0], is_gone=False))
 
 
 def _remove_gone_or_dead(view: LeaderView, wanted: int, *, is_replaceable: bool) -> Step | None:

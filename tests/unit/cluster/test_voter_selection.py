@@ -92,8 +92,16 @@ def test_odd_sized_voter_set_does_not_grow_while_a_voter_is_unresponsive() -> No
 
 
 def test_dead_voter_is_replaced_by_a_ready_learner() -> None:
-    assert removed(make_view("ABc", "D")) == "C"
-    assert added(make_view("AB", "cD")) == "D"
+    assert removed(make_view("ABCDe", "F")) == "E"
+    assert added(make_view("ABCD", "eF")) == "F"
+
+
+def test_replacement_for_one_of_three_voters_is_added_before_the_dead_voter_is_removed() -> None:
+    assert added(make_view("ABc", "D")) == "D"
+    assert removed(make_view("ABcD")) == "C"
+    # The same holds while the cluster has too few live nodes for the five voters that it wants.
+    assert added(make_view("ABc", "De")) == "D"
+    assert removed(make_view("ABcD", "e")) == "C"
 
 
 def test_unresponsive_voter_is_not_replaced_until_its_grace_period_ends() -> None:
@@ -184,9 +192,11 @@ def test_leader_that_should_step_down_tries_only_once_to_transfer_leadership(
     assert handed_to(view) == to
 
 
-def test_leader_that_should_step_down_removes_a_dead_voter_before_transferring_leadership() -> None:
+def test_leader_that_should_step_down_replaces_a_dead_voter_before_transferring_leadership() -> (
+    None
+):
     view = with_member(make_view("ABc", "D"), "A", is_unfit_to_lead=True)
-    assert removed(view) == "C"
+    assert added(view) == "D"
     # a learner cannot become leader
     assert handed_to(with_member(make_view("A", "B"), "A", is_unfit_to_lead=True)) is None
 
