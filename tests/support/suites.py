@@ -67,8 +67,8 @@ ALL = Suite(
 
 CAMPAIGNS = {
     "planted-bugs": Suite(
-        "a search for each bug planted in the simulator, with up to 20 seeds",
-        ("tests/simulation",),
+        "a search for each bug planted in the cluster simulator and in the Raft simulation",
+        ("tests/simulation", "tests/raft/test_raft_simulation.py"),
         options=("-m", "campaign", "--dist=load"),
     ),
     "properties": Suite(
