@@ -28,9 +28,6 @@ PACE_MS = 20
 # Maximum number of sources tracked. The least recently used, such as former voters, are forgotten
 # first.
 REMEMBERED_MAX = 64
-# With more sources than this, nodes that are not known as voters are tried only every RETRY_MS.
-# Otherwise, whenever the voters are slow, every learner would connect to every other node at once.
-UNPACED_SOURCES_MAX = 20
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -113,8 +110,6 @@ class Sources:
         else:
             best = min(ranked, key=lambda source: self._free_at_ms(source.address))
         at_ms = min(self._free_at_ms(best.address), self._failed_at_ms + RETRY_MS)
-        if not best.is_voter and len(known) > UNPACED_SOURCES_MAX and self._records:
-            at_ms = self._failed_at_ms + RETRY_MS
         at_ms = max(now_ms, at_ms)
         if self._answered_at_ms is not None and not is_awaited:
             at_ms = max(at_ms, self._answered_at_ms + PACE_MS)

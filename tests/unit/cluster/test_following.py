@@ -13,7 +13,6 @@ from cube.cluster.core.following import (
     REMEMBERED_MAX,
     RETRY_MS,
     STALE_MS,
-    UNPACED_SOURCES_MAX,
     Choice,
     Result,
     Source,
@@ -158,16 +157,3 @@ def test_learner_tracks_a_bounded_number_of_nodes_to_fetch_the_log_from() -> Non
     for number in range(10 * REMEMBERED_MAX):
         sources.on_result(f"v{number}", FAILED, number)
     assert len(sources._records) <= REMEMBERED_MAX
-
-
-@pytest.mark.parametrize(("others", "wait_ms"), [(3, 0), (UNPACED_SOURCES_MAX, RETRY_MS)])
-def test_learner_of_a_large_cluster_waits_before_it_tries_a_node_that_is_not_a_voter(
-    others: int, wait_ms: int
-) -> None:
-    candidates = [Source("voter"), *(Source(f"n{n}", is_voter=False) for n in range(others))]
-    sources = Sources("me")
-    sources.on_result("voter", FAILED, 5_000)
-    choice = sources.choose(candidates, 5_000)
-    assert choice is not None
-    assert choice.address != "voter"
-    assert choice.at_ms == 5_000 + wait_ms
