@@ -23,7 +23,8 @@ INTERVAL_S = 10
 SAMPLE_INTERVAL_S = 0.5
 MB_PER_SCALE = 15  # the size of pgbench's tables
 BASELINE_S = 15
-WITH_STANDBY_S = 35
+WITH_STANDBY_S_MIN = 35
+WITH_STANDBY_S_PER_MB = 0.2  # long enough for several rounds, which take longer on a large volume
 _PGBENCH = "pgbench -h 127.0.0.1 -U bank"
 # Print the number of commits and the longest latency in microseconds, for each second and thread.
 _LOAD = (
@@ -105,18 +106,20 @@ class StandbyBench:
             "longest_commit_s": round(max(numbers[1::2]) / 1e6, 3),
         }
 
-    def load_with_rounds(self, rounds: dict[float, dict[str, Any]], lags_s: list[float]) -> Any:
+    def load_with_rounds(
+        self, seconds: int, rounds: dict[float, dict[str, Any]], lags_s: list[float]
+    ) -> Any:
         """Run the load, and note each round that ends and the copy's age after the first one."""
         first_s, cpu_s = self.good_until_s(self.standby()), self.tools_cpu_s()
         self.set_interval(f"{INTERVAL_S}s")
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
-            load = pool.submit(self.load, WITH_STANDBY_S)
+            load = pool.submit(self.load, seconds)
             while not concurrent.futures.wait([load], SAMPLE_INTERVAL_S).done:
                 standby = self.standby()
                 if (good_until_s := self.good_until_s(standby)) > first_s:
                     rounds[good_until_s] = standby
                     lags_s.append(time.time() - good_until_s)
-        cores = round((self.tools_cpu_s() - cpu_s) / WITH_STANDBY_S, 3)
+        cores = round((self.tools_cpu_s() - cpu_s) / seconds, 3)
         self.suspend_after_round()
         return load.result() | {"copying_cores": cores}
 
@@ -127,9 +130,10 @@ class StandbyBench:
         wait_for("a copy is filled", lambda: self.good_until_s(self.standby()) > now_s, TIMEOUT_S)
         self.suspend_after_round()  # which fills the other copy
         without, with_, rounds, lags_s = [], [], dict[float, dict[str, Any]](), list[float]()
+        seconds = max(WITH_STANDBY_S_MIN, round(size_mb * WITH_STANDBY_S_PER_MB))
         for _ in range(pairs):
             without.append(self.load(BASELINE_S))
-            with_.append(self.load_with_rounds(rounds, lags_s))
+            with_.append(self.load_with_rounds(seconds, rounds, lags_s))
             print(f"{size_mb} MB: {without[-1]} without, {with_[-1]} with", file=sys.stderr)
         result = {"without_standby": without, "with_standby": with_, "rounds": len(rounds)}
         return result | _ratios(without, with_) | (_figures(rounds, lags_s) if rounds else {})
