@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+
+# A short command spends most of its time on imports, whose objects are never freed. With this
+# threshold (the default is 700), it ends before the first collection.
+ALLOCATIONS_PER_COLLECTION = 100_000
+
 
 def main() -> None:
     """Run the command line, and exit with one of the codes in cube/cli/exits.py."""
+    gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
     try:
         from cube.cli.conceal import conceal_arguments
 
@@ -23,4 +30,6 @@ def main() -> None:
         ignore_write_errors("stderr")
     except KeyboardInterrupt:  # Ctrl-C during startup
         raise SystemExit(130) from None
-    raise SystemExit(run())
+    code = run()
+    gc.freeze()  # spares the interpreter a full collection at exit
+    raise SystemExit(code)

@@ -146,8 +146,8 @@ def table(
     On a terminal, the table is narrowed as described in `fitted`. Otherwise, or with `-o wide`, all
     columns are printed and each row takes one line.
     """
-    for line in fitted(header, [list(row) for row in rows], terminal_width(), idle, spare, below):
-        out(line)
+    lines = fitted(header, [list(row) for row in rows], terminal_width(), idle, spare, below)
+    out("\n".join(map(clean_but_colors, lines)))
 
 
 def out_with_comment(line: str, text: str) -> None:
@@ -233,7 +233,7 @@ def _lines(
 
 
 def _plain(cell: str) -> str:
-    return _ANSI.sub("", cell)
+    return _ANSI.sub("", cell) if "\x1b" in cell else cell
 
 
 def age(at: str | None, until: datetime.datetime | None = None) -> str:

@@ -24,7 +24,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "update": ("jobs.update", "Change the image, variables or resources of a job."),
     "plan": ("jobs.plan", "Show what a job file, a drain or a loss would change."),
     "status": ("status", "Show the cluster, or one job."),
-    "ps": ("tasks.task", "List tasks, and where they run."),
+    "ps": ("tasks.ps", "List tasks, and where they run."),
     "logs": ("tasks.logs", "Print the output of tasks."),
     "exec": ("tasks.exec:exec_command", "Run a command in a task."),
     "cp": ("tasks.cp", "Copy files out of a task or into it."),

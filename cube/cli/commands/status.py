@@ -9,7 +9,7 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
-from cube.cli.commands.tasks.task import present, print_tasks
+from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.commands.volume_list import standby_notes
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean

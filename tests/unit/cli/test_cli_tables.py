@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from cube.cli.commands.tasks.task import message_of
+from cube.cli.commands.tasks.ps import message_of
 from cube.cli.output import fitted, table
 from tests.unit.cli.jobs.test_cli_progress_output import TASK
 

@@ -99,7 +99,7 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
 @click.argument("name", metavar="NODE")
 def node_show(settings: Settings, name: str) -> None:
     """Show a node: its resources, drivers and tasks."""
-    from cube.cli.commands.tasks.task import present, print_tasks
+    from cube.cli.commands.tasks.ps import present, print_tasks
 
     client = settings.client
     view = client.node(name)
