@@ -19,7 +19,7 @@ from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import SERVICE_NUMBER_MAX
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
-from cube.model.storage.stored_values import Stored
+from cube.model.storage.stored_values import Stored, StoredKind
 from cube.model.storage.volumes import Volume, volume_key, written_by
 from cube.model.task import Task
 from cube.statemachine import specs
@@ -430,6 +430,15 @@ class Draft:
     def every_stored(self) -> list[Stored]:
         """Return all secrets and configs, sorted by kind and name."""
         return sorted(self._stored.values(), key=lambda stored: stored.ref)
+
+    def stored_bytes(self) -> int:
+        """Return the total size of all versions of all secrets and configs."""
+        return sum(
+            version.size_bytes for item in self._stored.values() for version in item.versions
+        )
+
+    def count_stored(self, kind: StoredKind) -> int:
+        return sum(item.kind is kind for item in self._stored.values())
 
     def put_stored(self, stored: Stored) -> None:
         self._stored[stored.ref.key] = stored

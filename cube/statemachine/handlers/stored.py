@@ -230,10 +230,9 @@ def _with_version(
 
 
 def _over_limits(draft: Draft, existing: Stored | None, after: Stored) -> str:
-    others = [other for other in draft.every_stored() if other.ref != after.ref]
-    if existing is None and sum(other.kind is after.kind for other in others) >= NAMES_MAX:
+    if existing is None and draft.count_stored(after.kind) >= NAMES_MAX:
         return f"the cluster has {NAMES_MAX} {after.kind.value}s, its limit"
-    total = sum(other.size_bytes for other in others) + after.size_bytes
+    total = draft.stored_bytes() - (existing.size_bytes if existing else 0) + after.size_bytes
     if total > STORE_BYTES_MAX:
         return f"secrets and configs would have {total} bytes; {STORE_BYTES_MAX} are the limit"
     return ""
