@@ -9,6 +9,7 @@ import contextlib
 import json
 import re
 import socket
+import time
 from pathlib import Path
 
 from cube.model.errors import Unavailable
@@ -25,15 +26,18 @@ HALF_CLOSED_S = 3_600
 TUNNEL_BYTES = 80  # WireGuard's overhead per packet, even over IPv6; VXLAN's is smaller
 MTU_DEFAULT = 1500
 MTU_MAX = 9000  # the loopback interface reports an MTU of 65536, which is too large for a tunnel
-# the reply's source address in a conntrack line
-_REPLY_SOURCE = re.compile(r" src=\S+ dst=.* src=(\S+) ")
+# the original addresses and ports, and the reply's source address, in a conntrack line
+_FLOW = re.compile(r" (src=\S+ dst=\S+ sport=\d+ dport=\d+) .*?src=(\S+) ")
 # Docker's bridge names consist of `br-` followed by 12 hexadecimal digits, unlike names such as
 # `br-lan` or `br-ex`.
 _LAN_BRIDGE = re.compile(r"br-(?![0-9a-f]{12})[\w.-]+", re.ASCII)
 # maximum number of endpoints to flush connections for in one call; each endpoint takes 5 ms
 CONNECTIONS_MAX = 256
 # conntrack filters for flows that never close on their own
-_STUCK_FLOW_FILTERS = (("-p", "udp"), ("-p", "tcp", "--state", "SYN_SENT"))
+_UDP = ("-p", "udp")
+_HANDSHAKES = ("-p", "tcp", "--state", "SYN_SENT")
+# How long a handshake may stay unanswered. A client repeats its SYN after one second (RFC 6298).
+HANDSHAKE_WAIT_S = 0.5
 
 
 def set_up(names: Names) -> None:
@@ -157,14 +161,31 @@ def flush_connections(removed: set[Endpoint]) -> None:
     """
     if find("conntrack") is None:
         return
-    for flow_filter in _STUCK_FLOW_FILTERS:
-        output = attempt("conntrack", "-L", *flow_filter, "--dst-nat").stdout
-        known = set(_REPLY_SOURCE.findall(output))
-        for endpoint in sorted(candidate for candidate in removed if candidate.address in known)[
-            :CONNECTIONS_MAX
-        ]:
-            port = ("--reply-port-src", f"{endpoint.port}") if endpoint.port else ()
-            attempt("conntrack", "-D", *flow_filter, "--reply-src", endpoint.address, *port)
+    _delete_flows(_UDP, removed, _list_flows(_UDP, removed))
+    if pending := _list_flows(_HANDSHAKES, removed):
+        # `conntrack -D` lists the entries before it deletes them. If a handshake completed in
+        # between, the server's packets would no longer be translated, and a client that waits for
+        # the server to speak first would hang. So leave endpoints alone that still answer.
+        time.sleep(HANDSHAKE_WAIT_S)
+        _delete_flows(_HANDSHAKES, removed, pending & _list_flows(_HANDSHAKES, removed))
+
+
+def _list_flows(flow_filter: tuple[str, ...], targets: set[Endpoint]) -> set[tuple[str, str]]:
+    """Return (original addresses and ports, endpoint's address) for the flows to `targets`."""
+    output = attempt("conntrack", "-L", *flow_filter, "--dst-nat").stdout
+    addresses = {endpoint.address for endpoint in targets}
+    return {flow for flow in _FLOW.findall(output) if flow[1] in addresses}
+
+
+def _delete_flows(
+    flow_filter: tuple[str, ...], targets: set[Endpoint], flows: set[tuple[str, str]]
+) -> None:
+    """Delete all matching flows of the endpoints that occur in `flows`."""
+    addresses = {address for _, address in flows}
+    affected = sorted(endpoint for endpoint in targets if endpoint.address in addresses)
+    for endpoint in affected[:CONNECTIONS_MAX]:
+        port = ("--reply-port-src", f"{endpoint.port}") if endpoint.port else ()
+        attempt("conntrack", "-D", *flow_filter, "--reply-src", endpoint.address, *port)
 
 
 def endpoints(network: NodeNetwork) -> set[Endpoint]:
