@@ -3,7 +3,8 @@
 The agents form a cluster, rest, and run ten process tasks each. Then a tenth of them are killed at
 once, the leader among them, and the others replace their tasks. Each agent needs about 120 MB with
 its tasks. With few cores, every phase except the idle one overloads the machine, so the times say
-little about separate hosts. The counts show whether overload makes the cluster unstable.
+little about separate hosts. Two cores are enough for 30 agents, but not for 100.
+The counts show whether overload makes the cluster unstable.
 
 Linux shares the cores equally, which would leave the leader a fiftieth of a core. Unless --equal is
 given, all agents but the first few, which become the voters, therefore run at a lower priority.
