@@ -142,7 +142,7 @@ def make_root() -> Root:
         "cube",
         callback=_root,
         params=[click.Option(list(names), **values) for names, values in GLOBAL_OPTIONS],
-        help="Run containers and processes on 1 to a few hundred hosts, and keep them running when a "
+        help="Run containers and processes on one to a few dozen hosts, and keep them running when a "
         "host fails.",
         context_settings={"help_option_names": ["-h", "--help"]},
     )
