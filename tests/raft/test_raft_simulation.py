@@ -15,6 +15,7 @@ from cube.cluster.core.voter_selection import AddVoter, LeaderView, Member, Remo
 from cube.raft import replication
 from cube.raft.settings import RaftSettings
 from tests.raft.simulation.cluster import Cluster
+from tests.raft.simulation.disk import Inode
 from tests.raft.simulation.host import Host
 from tests.raft.simulation.planted import PLANTED
 from tests.raft.simulation.scenario import RECOVERY_S
@@ -173,3 +174,40 @@ def test_journal_opens_after_a_power_cut_during_the_first_write_after_an_idle_pe
             host.disk.sync_s = 0.001
             host.start()
             assert cluster.accepts_a_write(RECOVERY_S)
+
+
+@pytest.mark.parametrize("suffix", [".log", "/snapshot"])
+def test_file_renamed_just_before_a_kill_survives_a_later_power_cut(suffix: str) -> None:
+    """The restarted member relies on the file, so it must sync the directory first."""
+    settings = RaftSettings(snapshot_every=4, snapshot_tail=1, segment_bytes=300)
+    for seed in range(20):
+        cluster = Cluster(seed, voters=1, settings=settings)
+        del cluster.hosts[2:]
+        with cluster.running():
+            host = cluster.hosts[0]
+            assert cluster.accepts_a_write(RECOVERY_S)
+            write_until_renamed(cluster, host, suffix)
+            host.crash(is_power_cut=False)
+            host.start()
+            while host.node is None:
+                cluster.scheduler.run_for(0.0001)
+            before = files_of(host, suffix)
+            host.crash(is_power_cut=True)
+            assert before <= files_of(host, suffix), seed
+
+
+def files_of(host: Host, suffix: str) -> set[Inode]:
+    return {inode for path, inode in host.disk.files.items() if path.endswith(suffix)}
+
+
+def write_until_renamed(cluster: Cluster, host: Host, suffix: str) -> None:
+    """Write entries until a new file has got its final name, and stop before the next sync ends."""
+    before = files_of(host, suffix)
+    host.disk.sync_s = 0.05
+    for step in range(100_000):
+        if step % 1_000 == 0:
+            cluster.write(host)
+        cluster.scheduler.run_for(0.0001)
+        if files_of(host, suffix) - before:
+            return
+    raise AssertionError(f"no new {suffix} file")

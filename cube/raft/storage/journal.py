@@ -427,7 +427,8 @@ class FileJournal:
         """Prepare the newest segment for appending, and rewrite its last batch.
 
         A killed process may have left that batch only in the page cache. If that process's sync
-        failed, the kernel wrongly considers the batch written.
+        failed, the kernel wrongly considers the batch written. The process may also have renamed
+        the segment without syncing the directory.
         """
         self.torn_bytes = tail.torn_bytes
         self._salt, self._offset = head.salt, tail.end
@@ -439,6 +440,7 @@ class FileJournal:
         write_all(self._fd, data[tail.last_batch : tail.end], tail.last_batch)
         if self._fsync:
             os.fsync(self._fd)
+            sync_path(self._directory)
         self._is_closed = False
         if not head.is_appendable:
             # A full disk must not prevent startup, so let sync() create the new segment. sync()
