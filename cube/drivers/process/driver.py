@@ -14,29 +14,27 @@ import msgspec
 
 from cube.drivers.process import cgroups, orders
 from cube.drivers.process.accounts import Accounts
-from cube.drivers.process.attempts import (
-    DISK_EXCEEDED,
-    Attempts,
-    Identity,
-    group_name,
-)
+from cube.drivers.process.attempts import DISK_EXCEEDED, Attempts, Identity, group_name
 from cube.drivers.process.disk_watch import DiskWatch, Quota
 from cube.drivers.process.exec_command import run_exec
 from cube.drivers.process.failures import deadline, host_errors, permanent, refused, transient
+from cube.drivers.process.forking import ForkServer
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.log_files import LogReader, in_log_thread
 from cube.drivers.process.memory_watch import MemoryWatch
 from cube.drivers.process.orders import signal_number
-from cube.drivers.process.processes import ProcessWatch, open_pidfd, read_pipe, signal_session
+from cube.drivers.process.processes import ProcessWatch, open_pidfd, signal_session
 from cube.drivers.process.reaping import reap
 from cube.drivers.process.records import SAFE_ID
 from cube.drivers.process.session import ProcessSession, open_session
 from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.starting import (
+    START_TIMEOUT_MS,
     allow_traversal,
     early_exit_message,
+    fork_supervisor,
     prepare_attempt,
-    spawn_supervisor,
+    read_status,
 )
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import Order, first
@@ -62,7 +60,6 @@ from cube.ports.task_sockets import Endpoint
 
 LOG = logging.getLogger(__name__)
 
-START_TIMEOUT_MS = 20_000  # a supervisor normally needs 20 ms, but much longer on a swapping host
 KILL_WAIT_MS = 15_000  # a process that survives SIGKILL for this long is stuck in the kernel
 KILL_ROUND_MS = 20  # interval between checks for surviving processes
 POLL_MS = 20  # polling interval for a supervisor that an earlier agent started
@@ -71,7 +68,6 @@ FINISH_WAIT_MS = 2000  # time allowed for a supervisor to exit after writing its
 FOLLOW_POLL_MS = 100  # interval between checks for new output
 QUIET_POLL_MS = 500  # slower polling for tasks without recent output, to save CPU
 READ_BYTES = 256 * 1024  # maximum amount of output to read per call
-STATUS_BYTES = 64  # enough for a supervisor's one-word status
 
 
 class ProcessDriver:
@@ -113,6 +109,7 @@ class ProcessDriver:
             Accounts(self._settings.accounts, Path(self._settings.claims)),
         )
         self._on_change: Callable[[Observation], None] = lambda _: None
+        self._fork_server = ForkServer()
         self._watches: dict[Identity, ProcessWatch] = {}
         self._sessions: dict[Identity, set[ProcessSession]] = {}
         self._settling: set[asyncio.Task[None]] = set()
@@ -186,6 +183,7 @@ class ProcessDriver:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._fork_server.close()
 
     async def fingerprint(self) -> DriverInfo:
         groups = self._attempts.cgroups
@@ -302,21 +300,18 @@ class ProcessDriver:
             prepare_attempt, launch, self._attempts, self._files, self._settings, self._lease_file
         )
         read_fd, write_fd = os.pipe()
-        status = bytearray()
         try:
             try:
-                own = self._watch(
-                    identity, spawn_supervisor(self._attempts, launch, order, write_fd)
+                pidfd = await fork_supervisor(
+                    self._fork_server, self._attempts, launch, order, write_fd
                 )
             finally:
                 os.close(write_fd)
-            async with deadline(
-                START_TIMEOUT_MS, "start_timeout", "the supervisor is not responding"
-            ):
-                await read_pipe(read_fd, status, STATUS_BYTES)
+            own = None if pidfd is None else self._watch(identity, pidfd)
+            status = await read_status(read_fd)
         finally:
             os.close(read_fd)
-        if status != b"running":
+        if own is not None and status != b"running":
             # Wait for this particular supervisor to exit. By now, the watch registered for the
             # attempt may belong to another supervisor that is still running.
             await _wait_for_exit(own)
@@ -328,9 +323,8 @@ class ProcessDriver:
 
     # -- watching ---------------------------------------------------------------------------------
 
-    def _watch(self, identity: Identity, pid: int) -> ProcessWatch:
-        """Watch a newly spawned child. Its pid cannot be reused until the child is reaped."""
-        watch = ProcessWatch(os.pidfd_open(pid), lambda: self._on_end(identity))
+    def _watch(self, identity: Identity, pidfd: int) -> ProcessWatch:
+        watch = ProcessWatch(pidfd, lambda: self._on_end(identity))
         self._watches[identity] = watch
         return watch
 
@@ -344,14 +338,12 @@ class ProcessDriver:
             return None
         claim = attempt.claim
         pidfd = open_pidfd(claim.supervisor_pid, claim.supervisor_start_time)
-        if pidfd is None:
-            return None
-        watch = ProcessWatch(pidfd, lambda: self._on_end(identity))
-        self._watches[identity] = watch
-        return watch
+        return None if pidfd is None else self._watch(identity, pidfd)
 
     def _on_end(self, identity: Identity) -> None:
         self._watches.pop(identity, None)
+        if not self._watches:
+            self._fork_server.stop_if_idle()
         self._end_sessions(identity)
         task = asyncio.get_running_loop().create_task(self._settle(identity))
         self._settling.add(task)

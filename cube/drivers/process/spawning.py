@@ -1,10 +1,12 @@
-"""Spawn supervisors and exec commands, always without a shell."""
+"""Spawn the fork server, guards and exec commands, always without a shell."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import cube
@@ -19,16 +21,14 @@ SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal
 
 
 def spawn(code: str, order: bytes, out: int, err: int, label: str, stdin: int | None = None) -> int:
-    """Run the Python `code` of a supervisor or guard in a new POSIX session, and return its pid.
+    """Run the Python `code` of a helper process in a new POSIX session, and return its pid.
 
     The caller must reap the child with a ProcessWatch. The child inherits only four descriptors:
     the launch order (0), `out` (1), `err` (2) and `stdin` (3). `label` appears in the host's
     process list.
     """
-    order_fd = os.memfd_create("cube-order")
     stdin_actions = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
-    try:
-        _write_all(order_fd, order)
+    with order_file(order) as order_fd:
         return os.posix_spawn(
             sys.executable,
             [sys.executable, "-I", "-S", "-c", code, PACKAGE_ROOT, label],
@@ -45,11 +45,16 @@ def spawn(code: str, order: bytes, out: int, err: int, label: str, stdin: int | 
             setsigmask=(),
             setsigdef=SIGNALS_TO_RESET,
         )
+
+
+@contextlib.contextmanager
+def order_file(order: bytes) -> Iterator[int]:
+    """Yield the descriptor of a file in memory that contains the launch order."""
+    fd = os.memfd_create("cube-order")
+    try:
+        view = memoryview(order)
+        while view:
+            view = view[os.write(fd, view) :]
+        yield fd
     finally:
-        os.close(order_fd)
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    view = memoryview(data)
-    while view:
-        view = view[os.write(fd, view) :]
+        os.close(fd)

@@ -12,17 +12,19 @@ import msgspec
 
 from cube.drivers.process import orders
 from cube.drivers.process.attempts import Attempts, Identity, group_name
-from cube.drivers.process.failures import permanent
+from cube.drivers.process.failures import deadline, permanent
+from cube.drivers.process.forking import ForkServer
 from cube.drivers.process.orders import signal_number
+from cube.drivers.process.processes import read_pipe
 from cube.drivers.process.settings import ProcessSettings
-from cube.drivers.process.spawning import spawn
-from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.drivers.process.users import ROOT, User, own_user, user_of
 from cube.drivers.process.wire import pack
 from cube.drivers.task_files import TRAVERSE_GROUP, TRAVERSE_OWNER, TaskFiles
 from cube.host.trees import chown_tree, remove_tree
 from cube.model.launch import Launch
 
+START_TIMEOUT_MS = 20_000  # a supervisor normally needs 10 ms, but much longer on a swapping host
+STATUS_BYTES = 64  # enough for a supervisor's one-word status
 LOG_TAIL_BYTES = 2000  # how much of the supervisor's log an error message includes
 
 LOG = logging.getLogger(__name__)
@@ -121,17 +123,27 @@ def _make_owner(work: Path, user: User) -> None:
         ) from None
 
 
-def spawn_supervisor(attempts: Attempts, launch: Launch, order: bytes, status_fd: int) -> int:
-    """Spawn the attempt's supervisor and return its pid.
+async def fork_supervisor(
+    server: ForkServer, attempts: Attempts, launch: Launch, order: bytes, status_fd: int
+) -> int | None:
+    """Start the attempt's supervisor. Return a pidfd for it, or None if the fork server failed.
 
     The supervisor reports its status on `status_fd`.
     """
     path = attempts.paths(launch.task_id).attempt(launch.attempt) / "supervisor.log"
     log_fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
-        return spawn(BOOTSTRAP, order, status_fd, log_fd, f"{launch.task_name}#{launch.attempt}")
+        return await server.fork(order, status_fd, log_fd, f"{launch.task_name}#{launch.attempt}")
     finally:
         os.close(log_fd)
+
+
+async def read_status(fd: int) -> bytes:
+    """Wait for a supervisor's status, which is empty if the supervisor has died."""
+    status = bytearray()
+    async with deadline(START_TIMEOUT_MS, "start_timeout", "the supervisor is not responding"):
+        await read_pipe(fd, status, STATUS_BYTES)
+    return bytes(status)
 
 
 def early_exit_message(attempts: Attempts, identity: Identity) -> str:

@@ -5,11 +5,11 @@ can), starts the command, writes the command's output to size-limited files and 
 command to exit. It then kills any leftover processes, records the result and exits. The agent
 detects the exit through a pidfd.
 
-The supervisor is run with `python -I -S -c BOOTSTRAP`. Because every task has its own supervisor,
-imports are limited to small parts of the standard library and the sibling modules command, host,
-lease, output and wire. Avoiding json, re, enum and contextlib cuts private memory from 5 MB to 3
-MB. To survive an agent upgrade, the supervisor imports everything at startup and uses versioned
-formats.
+Supervisors are forked by fork_server.py. Exec commands run this module with `python -I -S -c
+BOOTSTRAP`. To keep both small and quick to start, imports are limited to small parts of the
+standard library and the sibling modules command, host, lease, output and wire. Avoiding json, re,
+enum and contextlib saves 2 MB. To survive an agent upgrade, the supervisor imports everything at
+startup and uses versioned formats.
 
 Descriptor 0 is a memfd that contains the launch order. It stays open because the agent reads the
 environment back from it, and secrets must not touch the disk. Descriptor 1 is a pipe on which the
@@ -18,7 +18,7 @@ agent waits for the command to start. Descriptor 2 is the supervisor's own error
 
 from __future__ import annotations
 
-# Use the C module behind `signal`. Skipping the enums saves 0.7 MB and 3 ms per supervisor.
+# Use the C module behind `signal`. Skipping the enums saves 0.7 MB and 3 ms per interpreter.
 import _signal as signal  # type: ignore[import-not-found]
 import os
 import select

@@ -14,9 +14,10 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 
-from cube.drivers.process import driver
+from cube.drivers.process import starting
 from cube.drivers.process.host import start_time, stat_of
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.orders import exec_order
@@ -202,7 +203,7 @@ async def test_only_one_process_runs_when_two_agents_start_the_same_attempt(
         await read_pipe(fd, buffer, size)
         await asyncio.sleep(0.2 * is_late)
 
-    monkeypatch.setattr(driver, "read_pipe", read_late)
+    monkeypatch.setattr(starting, "read_pipe", read_late)
     launch = rig.launch(new_task_id())
     other = ProcessRig(rig.directory, rig.settings)
     other.node_id, other.settings = rig.node_id, rig.settings
@@ -261,7 +262,10 @@ asyncio.run(main())
 
 
 async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
-    """Start the task from an agent subprocess, kill the agent, and return the command's pid."""
+    """Start the task from an agent subprocess, kill the agent, and return the command's pid.
+
+    The agent's fork server must exit too, even though it is suspended.
+    """
     agent = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
@@ -275,10 +279,19 @@ async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
     assert agent.stdout is not None
     try:
         async with asyncio.timeout(rig.patience_s):
-            return int(await agent.stdout.readline())
+            pid = int(await agent.stdout.readline())
+        (server,) = psutil.Process(agent.pid).children()
+        started = start_time(server.pid)
+        server.suspend()
     finally:
         agent.kill()
         await agent.wait()
+
+    async def has_server_exited() -> bool:
+        return not is_process(server.pid, started)
+
+    await until(has_server_exited, rig.patience_s)
+    return pid
 
 
 async def test_task_keeps_running_with_same_pid_after_agent_is_killed(rig: ProcessRig) -> None:
@@ -435,7 +448,7 @@ async def test_supervisor_startup_failure_is_reported_with_its_message(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = plain_rig
-    monkeypatch.setattr("cube.drivers.process.starting.BOOTSTRAP", "raise SystemExit('no luck')")
+    monkeypatch.setattr("cube.drivers.process.forking.BOOTSTRAP", "raise SystemExit('no luck')")
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(rig.launch(new_task_id()))
     assert (failed.value.code, failed.value.transient) == ("supervisor_failed", True)

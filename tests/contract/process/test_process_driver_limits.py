@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from cube.drivers.process.fork_server import BOOTSTRAP
 from cube.drivers.process.host import cgroup_pids
 from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.spawning import PACKAGE_ROOT
-from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.model.errors import DriverFailed
 from cube.model.job import Ulimit
 from cube.model.launch import RunState
@@ -255,7 +255,7 @@ async def test_task_does_not_inherit_oom_score_of_its_supervisor(
     # Raise the supervisor's OOM score, because lowering it would require privileges.
     setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
-    monkeypatch.setattr("cube.drivers.process.starting.BOOTSTRAP", bootstrap)
+    monkeypatch.setattr("cube.drivers.process.forking.BOOTSTRAP", bootstrap)
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
     assert await output_of(rig, launch) == "999\n", "it has reserved nothing"
 
@@ -467,7 +467,7 @@ async def test_supervisor_uses_little_memory_and_few_file_descriptors(rig: Proce
 def test_supervisor_imports_no_heavy_modules() -> None:
     program = (
         "import sys; sys.path.insert(0, sys.argv[1]); "
-        "import cube.drivers.process.supervisor; print(*sys.modules)"
+        "import cube.drivers.process.fork_server; print(*sys.modules)"
     )
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", program, PACKAGE_ROOT],
@@ -482,6 +482,6 @@ def test_supervisor_imports_no_heavy_modules() -> None:
         "cube.drivers.process",
         *(
             f"cube.drivers.process.{name}"
-            for name in ("supervisor", "command", "host", "lease", "output", "wire")
+            for name in ("fork_server", "supervisor", "command", "host", "lease", "output", "wire")
         ),
     }
