@@ -42,10 +42,21 @@ def test_real_raft_is_safe_linearizable_and_converges_for_fixed_seeds() -> None:
     summary, report = simulate("--seeds", 80)
     assert summary["failed_seeds"] == [], report
     assert summary["happened"].keys() >= {
-        "write acknowledged", "read", "power cut", "killed", "partition", "disk full",
-        "message lost", "message duplicated", "message reordered", "snapshot written",
-        "snapshot received", "voter added", "voter removed", "leadership transferred",
-    }  # fmt: skip
+        "write acknowledged",
+        "read",
+        "power cut",
+        "killed",
+        "partition",
+        "disk full",
+        "message lost",
+        "message duplicated",
+        "message reordered",
+        "snapshot written",
+        "snapshot received",
+        "voter added",
+        "voter removed",
+        "leadership transferred",
+    }
 
 
 def test_same_seeds_give_the_same_raft_history_in_every_process() -> None:
@@ -56,9 +67,18 @@ def test_same_seeds_give_the_same_raft_history_in_every_process() -> None:
     assert first == second != other
 
 
-def test_raft_simulation_reports_a_planted_bug() -> None:
-    _, report = simulate("--planted", "votes_twice_in_a_term", "--seeds", 200)
-    assert "election safety" in report
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [
+        ("votes_twice_in_a_term", "one vote"),
+        ("vote_is_forgotten_on_restart", "persistent vote"),
+        ("duplicate_vote_is_counted", "majority"),
+        ("commits_entries_of_earlier_terms", "commit rule"),
+    ],
+)
+def test_raft_simulation_reports_the_rule_that_a_planted_bug_breaks(name: str, rule: str) -> None:
+    _, report = simulate("--planted", name, "--seeds", 400)
+    assert f": {rule}: " in report
 
 
 @pytest.mark.campaign

@@ -9,7 +9,7 @@ transport. Only the operating system below them is simulated. The asyncio front 
     network       TCP sockets with delays, resets and partitions
     environment   puts these in the place of the standard modules that cube.raft uses
     host          runs one member and its state machine
-    safety        checks Raft's five safety properties after every step
+    safety        checks Raft's safety properties and its rules for votes and commits
     cluster       five hosts, their clients, and the check for linearizability
     scenario      random faults, followed by the check for convergence
     planted       classic Raft bugs that the simulation must find

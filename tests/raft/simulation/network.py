@@ -15,9 +15,9 @@ from __future__ import annotations
 import enum
 import errno
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
-from cube.raft.library import POLL_ERROR, POLL_READ, POLL_WRITE
+from cube.raft.library import POLL_ERROR, POLL_READ, POLL_WRITE, Message
 from cube.raft.transport import wire
 from cube.raft.transport.sockets import UNACKNOWLEDGED_MS_MAX
 from tests.raft.simulation.scheduler import Scheduler
@@ -50,6 +50,8 @@ class Network:
         self.powered_off: set[str] = set()
         self.listeners: dict[str, Socket] = {}
         self.sockets: dict[Socket, None] = {}  # the open sockets, oldest first
+        # called with (voter, term, candidate) when a vote arrives, or a candidate's request for one
+        self.on_vote: Callable[[str, int, str], None] = lambda _voter, _term, _candidate: None
 
     def can_reach(self, source: str, target: str) -> bool:
         return (source, target) not in self.blocked and target not in self.powered_off
@@ -165,16 +167,14 @@ class Socket:
 
     def _transmit_mangled(self, data: bytes) -> None:
         rng, counts = self._scheduler.rng, self._network.counts
-        while data:
-            size = wire.LENGTH.size + wire.LENGTH.unpack_from(data)[0]
-            frame, data = data[:size], data[size:]
+        for frame in _frames(data):
             if rng.random() >= self._network.mangling:
                 self._transmit(frame)
                 continue
             fate = rng.choice(("lost", "reordered", "duplicated"))
             if fate == "duplicated":
                 self._transmit(frame)
-                if wire.decode(frame[wire.LENGTH.size :])["type"] == "apply_command":
+                if _decode(frame)["type"] == "apply_command":
                     continue
             counts[f"message {fate}"] += 1
             if fate != "lost":
@@ -233,6 +233,7 @@ class Socket:
             return
         if isinstance(packet, bytes):
             self._received += packet
+            self._report_votes(packet)
         elif packet is Control.ACCEPT:
             self._is_connected = True
         elif packet is Control.CLOSE:
@@ -240,6 +241,26 @@ class Socket:
         else:
             self.break_connection()
         self._notify()
+
+    def _report_votes(self, data: bytes) -> None:
+        if b"_vote" not in data:  # decoding every message would slow the simulation down
+            return
+        for message in map(_decode, _frames(data)):
+            if message["type"] == "response_vote":
+                self._network.on_vote(self._target, message["term"], self.address)
+            elif message["type"] == "request_vote":
+                self._network.on_vote(self._target, message["term"], self._target)
+
+
+def _frames(data: bytes) -> Iterator[bytes]:
+    while data:
+        size = wire.LENGTH.size + wire.LENGTH.unpack_from(data)[0]
+        yield data[:size]
+        data = data[size:]
+
+
+def _decode(frame: bytes) -> Message:
+    return wire.decode(frame[wire.LENGTH.size :])
 
 
 class Poller:

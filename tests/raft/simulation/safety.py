@@ -2,11 +2,16 @@
 
 A step changes only one member, so it is enough to compare that member with a record of everything
 that any member has ever stored or committed.
+
+The rules for votes and commits from figure 2 are checked too, because breaking them only rarely
+breaks a property. Pre-vote makes two candidates in one term rare. A new leader sends old entries
+together with its no-op, so one acknowledgement usually covers both.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections import defaultdict
 from typing import NamedTuple
 
 from cube.raft.commands import KIND_DATA, KIND_MEMBERS, decode_members, kind_of, split
@@ -32,6 +37,7 @@ class _Observed:
         self.entries: list[Entry] = []
         self.leads_term = 0
         self.commit_index = 0
+        self.checked_index = 0  # the commits up to this index have been compared with the record
         self.synced_index = 0
 
 
@@ -45,6 +51,14 @@ class Safety:
         # maps (index, term) to the entry's command and the term of the entry before it
         self._entries: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._observed: dict[str, _Observed] = {}
+        # maps a voter and a term to the candidate that has received its vote
+        self._votes: defaultdict[str, dict[int, str]] = defaultdict(dict)
+
+    def record_vote(self, voter: str, term: int, candidate: str) -> None:
+        """Record a vote that has reached another host. Raise Violation if it is a second one."""
+        first = self._votes[voter].setdefault(term, candidate)
+        if first != candidate:
+            raise Violation(f"one vote: {voter} votes for {first} and {candidate} in term {term}")
 
     def check(self, node: RaftNode, checksum: int) -> None:
         """Raise Violation if the member's last step broke a property."""
@@ -52,6 +66,7 @@ class Safety:
         observed = self._observed.get(member.address)
         if observed is None or observed.node is not node:
             observed = self._observed[member.address] = _Observed(node)
+            self._check_vote_is_restored(node)
         observed.synced_index = max(node.journal.synced_index, node.snapshots.index)
         # A deposed leader syncs its new term before it changes its role, and that can end a step.
         # A true leader always has an entry of its own term.
@@ -59,19 +74,44 @@ class Safety:
         if leads_term:
             self._check_election_safety(member.address, leads_term)
             self._check_leader_completeness(node, leads_term)
+            if leads_term != observed.leads_term:
+                self._check_majority_has_voted(node)
+            elif member.commit_index != observed.commit_index:
+                self._check_commit_is_of_own_term(node)
         if entries != observed.entries:
             if leads_term and leads_term == observed.leads_term:
                 self._check_leader_append_only(node, observed.entries[-1])
             self._check_log_matching(node)
             observed.entries = list(entries)
-            observed.commit_index = 0
-        if member.commit_index != observed.commit_index:
-            self._check_commits(node, observed.commit_index)
-            observed.commit_index = member.commit_index
-        observed.leads_term = leads_term
+            observed.checked_index = 0
+        if member.commit_index != observed.checked_index:
+            self._check_commits(node, observed.checked_index)
+            observed.checked_index = member.commit_index
+        observed.leads_term, observed.commit_index = leads_term, member.commit_index
         applied = member.applied_index
         if not node.applier.is_loading and checksum != self.commits[applied].checksum:
             raise Violation(f"state machine safety: {member.address} differs at index {applied}")
+
+    def _check_vote_is_restored(self, node: RaftNode) -> None:
+        """Check that a restarted member is in a later term than its last vote, or knows that vote."""
+        address, journal = node.member.address, node.journal
+        if votes := self._votes[address]:
+            term, restored = max(votes), (journal.getCurrentTerm(), journal.getVotedForNodeId())
+            if restored[0] <= term and restored != (term, votes[term]):
+                raise Violation(f"persistent vote: {address} has forgotten its vote in term {term}")
+
+    def _check_majority_has_voted(self, node: RaftNode) -> None:
+        address, term = node.member.address, node.member.term
+        voters = node.member.configuration.current
+        votes = sum(voter == address or self._votes[voter].get(term) == address for voter in voters)
+        if 2 * votes <= len(voters):
+            raise Violation(f"majority: {address} leads with {votes} of {len(voters)} votes")
+
+    def _check_commit_is_of_own_term(self, node: RaftNode) -> None:
+        """Check the entry that a leader has just committed by counting its copies (§5.4.2)."""
+        member, index = node.member, node.member.commit_index
+        if node.journal.term_at(index) != member.term:
+            raise Violation(f"commit rule: {member.address} commits {index} of an earlier term")
 
     def _check_election_safety(self, address: str, term: int) -> None:
         first = self.leaders.setdefault(term, address)

@@ -103,9 +103,15 @@ class Faults:
             host.disk.on_sync = functools.partial(self._on_sync, host)
         self._repeat(self._send_request, rng.choice((0.06, 0.12, 0.3)))
         for fault in (
-            self._crash_one, self._crash_all, self._partition, self._reset_connections,
-            self._pause, self._fill_disk, self._change_voters, self._transfer,
-        ):  # fmt: skip
+            self._crash_one,
+            self._crash_all,
+            self._partition,
+            self._reset_connections,
+            self._pause,
+            self._fill_disk,
+            self._change_voters,
+            self._transfer,
+        ):
             if rng.random() < 0.35:
                 interval_s = rng.choice((0.4, 1.5))
                 self._repeat(fault, 4.0 if fault == self._crash_all else interval_s)
@@ -183,7 +189,11 @@ class Faults:
         self._isolate(self._pick_host())
 
     def _isolate(self, host: Host) -> None:
-        """Cut off `host` and up to one other, in one direction or both, from some or all others."""
+        """Partition the network for a while, with `host` and sometimes a second host on one side.
+
+        Usually all traffic between the two sides is blocked. Sometimes only the traffic that leaves
+        this side is blocked, and sometimes a third of the routes stay open.
+        """
         rng, hosts = self._rng, self._cluster.hosts
         inside = sorted({host.address, rng.choice((host, rng.choice(hosts))).address})
         routes = [(a, b.address) for a in inside for b in hosts if b.address not in inside]
