@@ -22,6 +22,18 @@ def sync_path(path: Path) -> None:
         os.close(fd)
 
 
+def sync_directory(directory: Path) -> None:
+    """Flush a directory's entries, and its own entry in its parent. May raise OSError.
+
+    Call this before relying on files that an earlier process wrote. If it was killed between a
+    rename and the sync that follows, the file is visible but a power failure can still undo it.
+    """
+    sync_path(directory)
+    # The parent may be unreadable, or on a read-only file system that cannot be synced.
+    with contextlib.suppress(OSError):
+        sync_path(directory.parent)
+
+
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replace `path` durably, so that a crash leaves either the old or the new content.
 
@@ -47,7 +59,7 @@ class FileDisk:
     """
 
     def __init__(self, directory: Path) -> None:
-        """Create and lock the directory. Raise Unavailable if another agent holds the lock."""
+        """Create, lock and sync the directory. Raise Unavailable if another agent holds the lock."""
         self._directory = directory
         try:
             self._make_directory(directory)
@@ -61,6 +73,11 @@ class FileDisk:
         except OSError:
             os.close(self._lock)
             raise Unavailable(f"another agent is using data directory {directory}") from None
+        try:
+            sync_directory(directory)
+        except OSError as error:
+            os.close(self._lock)
+            raise Unavailable(f"cannot sync {directory}: {error.strerror}") from error
 
     def close(self) -> None:
         os.close(self._lock)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.host.file_disk import sync_path, write_atomically
+from cube.host.file_disk import sync_directory, write_atomically
 from cube.model.errors import BadConfig, BadPacket, ConfigError, Unavailable
 from cube.raft.commands import KIND_MEMBERS, decode_members, kind_of
 from cube.raft.configuration import Configuration
@@ -59,7 +59,7 @@ def open_journal(path: Path, header: SnapshotHeader | None, settings: RaftSettin
     if settings.fsync:
         # A killed process may have renamed the snapshot or the member file without syncing their
         # directory. The journal must not drop entries until that snapshot is durable.
-        sync_path(path.parent)
+        sync_directory(path.parent)
     continue_snapshot(journal, header, path)
     return journal
 

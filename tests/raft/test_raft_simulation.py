@@ -207,13 +207,31 @@ def test_file_renamed_just_before_a_kill_survives_a_later_power_cut(suffix: str)
             host = cluster.hosts[0]
             assert cluster.accepts_a_write(RECOVERY_S)
             write_until_renamed(cluster, host, suffix)
-            host.crash(is_power_cut=False)
-            host.start()
-            while host.node is None:
-                cluster.scheduler.run_for(0.0001)
+            kill_and_restart(cluster, host)
             before = files_of(host, suffix)
             host.crash(is_power_cut=True)
             assert before <= files_of(host, suffix), seed
+
+
+def test_member_file_renamed_just_before_a_kill_survives_a_later_power_cut() -> None:
+    for seed in range(20):
+        cluster = Cluster(seed, voters=1)
+        del cluster.hosts[2:]
+        host = cluster.hosts[0]
+        host.disk.sync_s = 0.05
+        with cluster.running():
+            while not files_of(host, "/member"):
+                cluster.scheduler.run_for(0.0001)
+            kill_and_restart(cluster, host)
+            host.crash(is_power_cut=True)
+            assert files_of(host, "/member"), seed
+
+
+def kill_and_restart(cluster: Cluster, host: Host) -> None:
+    host.crash(is_power_cut=False)
+    host.start()
+    while host.node is None:
+        cluster.scheduler.run_for(0.0001)
 
 
 def files_of(host: Host, suffix: str) -> set[Inode]:

@@ -15,7 +15,7 @@ from cube.agent.offline.restore import Saved, read_keys, read_saved
 from cube.drivers.docker.engine.engine import Engine
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.host import entropy
-from cube.host.file_disk import sync_path
+from cube.host.file_disk import sync_directory, sync_path
 from cube.model.cluster import ClusterState
 from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import NodeKeys
@@ -78,7 +78,7 @@ class OfflineRepository:
                         missing.remove(path.name)
             finally:
                 shutil.rmtree(parent, ignore_errors=True)
-        sync_path(blobs)
+        sync_directory(blobs)
         return [repository for repository, names in images if names & missing]
 
     def _download(self, id_: str, part: Part, parent: Path) -> Path:

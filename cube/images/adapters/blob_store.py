@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from cube.host import entropy
-from cube.host.file_disk import sync_path
+from cube.host.file_disk import sync_directory, sync_path
 from cube.model.units import format_size
 from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES
@@ -123,6 +123,7 @@ class FileBlobs:
     def _open(self) -> dict[str, int]:
         for directory in (self._directory, self._directory / ARRIVING, self._directory / DAMAGED):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        sync_directory(self._directory)  # other nodes count on the blobs that this node reports
         for left in os.scandir(self._directory / ARRIVING):
             os.unlink(left.path)
         sizes = {}
