@@ -11,6 +11,7 @@ import re
 import socket
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import Firewall
@@ -27,7 +28,7 @@ TUNNEL_BYTES = 80  # WireGuard's overhead per packet, even over IPv6; VXLAN's is
 MTU_DEFAULT = 1500
 MTU_MAX = 9000  # the loopback interface reports an MTU of 65536, which is too large for a tunnel
 # the original addresses and ports, and the reply's source address, in a conntrack line
-_FLOW = re.compile(r" (src=\S+ dst=\S+ sport=\d+ dport=\d+) .*?src=(\S+) ")
+_FLOW = re.compile(r" src=(\S+) dst=(\S+) sport=(\d+) dport=(\d+) .*?src=(\S+) ")
 # Docker's bridge names consist of `br-` followed by 12 hexadecimal digits, unlike names such as
 # `br-lan` or `br-ex`.
 _LAN_BRIDGE = re.compile(r"br-(?![0-9a-f]{12})[\w.-]+", re.ASCII)
@@ -151,6 +152,27 @@ def _accept_rule(names: Names) -> tuple[str, ...]:
     return (*mark, "-m", "comment", "--comment", names.gateway, "-j", "ACCEPT")
 
 
+class Flow(NamedTuple):
+    """A tracked connection. NAT makes `reply_source` differ from `destination`."""
+
+    source: str
+    destination: str
+    source_port: int
+    destination_port: int
+    reply_source: str
+
+
+def list_flows(*flow_filter: str) -> set[Flow]:
+    """Return the flows that match conntrack's options, or none if conntrack is not installed."""
+    if find("conntrack") is None:
+        return set()
+    found = _FLOW.findall(attempt("conntrack", "-L", *flow_filter).stdout)
+    return {
+        Flow(source, destination, int(source_port), int(destination_port), reply_source)
+        for source, destination, source_port, destination_port, reply_source in found
+    }
+
+
 def flush_connections(removed: set[Endpoint]) -> None:
     """Delete the conntrack entries of removed endpoints, so that clients switch to other endpoints.
 
@@ -159,29 +181,25 @@ def flush_connections(removed: set[Endpoint]) -> None:
     closes them. The conntrack table, which may be large, is scanned once in full and again for each
     endpoint that still has clients.
     """
-    if find("conntrack") is None:
-        return
-    _delete_flows(_UDP, removed, _list_flows(_UDP, removed))
-    if pending := _list_flows(_HANDSHAKES, removed):
+    _delete_flows(_UDP, removed, _flows_to(_UDP, removed))
+    if pending := _flows_to(_HANDSHAKES, removed):
         # `conntrack -D` lists the entries before it deletes them. If a handshake completed in
         # between, the server's packets would no longer be translated, and a client that waits for
         # the server to speak first would hang. So leave endpoints alone that still answer.
         time.sleep(HANDSHAKE_WAIT_S)
-        _delete_flows(_HANDSHAKES, removed, pending & _list_flows(_HANDSHAKES, removed))
+        _delete_flows(_HANDSHAKES, removed, pending & _flows_to(_HANDSHAKES, removed))
 
 
-def _list_flows(flow_filter: tuple[str, ...], targets: set[Endpoint]) -> set[tuple[str, str]]:
-    """Return (original addresses and ports, endpoint's address) for the flows to `targets`."""
-    output = attempt("conntrack", "-L", *flow_filter, "--dst-nat").stdout
+def _flows_to(flow_filter: tuple[str, ...], targets: set[Endpoint]) -> set[Flow]:
     addresses = {endpoint.address for endpoint in targets}
-    return {flow for flow in _FLOW.findall(output) if flow[1] in addresses}
+    return {
+        flow for flow in list_flows(*flow_filter, "--dst-nat") if flow.reply_source in addresses
+    }
 
 
-def _delete_flows(
-    flow_filter: tuple[str, ...], targets: set[Endpoint], flows: set[tuple[str, str]]
-) -> None:
+def _delete_flows(flow_filter: tuple[str, ...], targets: set[Endpoint], flows: set[Flow]) -> None:
     """Delete all matching flows of the endpoints that occur in `flows`."""
-    addresses = {address for _, address in flows}
+    addresses = {flow.reply_source for flow in flows}
     affected = sorted(endpoint for endpoint in targets if endpoint.address in addresses)
     for endpoint in affected[:CONNECTIONS_MAX]:
         port = ("--reply-port-src", f"{endpoint.port}") if endpoint.port else ()

@@ -7,17 +7,13 @@ keep coming. A client that never pauses would otherwise miss every change to a h
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv4Network
 
 from cube.model.job import Protocol
 from cube.network.adapters.linux import host
-from cube.network.adapters.linux.tools import attempt, find
+from cube.network.adapters.linux.tools import attempt
 from cube.network.core.values import NodeNetwork
-
-# the original destination and port, and the reply's source, in a line of `conntrack -L`
-_FLOW = re.compile(r" dst=(\S+) sport=\d+ dport=(\d+) .*?src=(\S+) ")
 
 # The addresses that each UDP port leads to, by (host address or "" for all, ports).
 Routes = dict[tuple[str, range], frozenset[str]]
@@ -43,17 +39,17 @@ def routes(network: NodeNetwork) -> Routes:
 
 
 def stale(
-    listed: str, range_: str, now: Routes, before: Routes, is_local: Callable[[str], bool]
+    flows: set[host.Flow], range_: str, now: Routes, before: Routes, is_local: Callable[[str], bool]
 ) -> Iterator[tuple[str, int, str]]:
-    """Yield (destination, port, reply source) for the stale flows in the output of `conntrack -L`."""
+    """Yield (destination, port, reply source) for the flows that are stale."""
     cluster = IPv4Network(range_)
 
     def lookup(table: Routes, address: str, port: int) -> frozenset[str] | None:
         matches = (to for (at, ports), to in table.items() if port in ports and at in ("", address))
         return next(matches, None)
 
-    for address, number, source in sorted(set(_FLOW.findall(listed))):
-        port = int(number)
+    paths = {(flow.destination, flow.destination_port, flow.reply_source) for flow in flows}
+    for address, port, source in sorted(paths):
         targets = lookup(now, address, port)
         if targets is None and lookup(before, address, port) is None:
             continue
@@ -66,9 +62,7 @@ def stale(
 
 def flush(range_: str, now: Routes, before: Routes) -> None:
     """Delete the stale flows. This blocks."""
-    if find("conntrack") is None:
-        return
-    listed = attempt("conntrack", "-L", "-f", "ipv4", "-p", "udp").stdout
+    listed = host.list_flows("-f", "ipv4", "-p", "udp")
     flows = list(stale(listed, range_, now, before, functools.cache(host.is_local)))
     filters: list[tuple[str, str, tuple[str, ...]]]
     if len(flows) <= host.CONNECTIONS_MAX:
