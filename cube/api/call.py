@@ -317,15 +317,16 @@ class Call:
     def actor(self) -> str:
         return self.identity.actor
 
-    def slot_in(self, slots: ToolSlots) -> asyncio.Semaphore:
-        """Return the slots that the original caller may use."""
-        return slots.of(is_operator=self.is_for_operator())
+    async def run_in_slot(
+        self, slots: ToolSlots, work: Callable[[], Awaitable[T]], timeout_s: float | None = None
+    ) -> T:
+        """Run `work` in one of the original caller's slots, even if a node forwarded the request.
 
-    def is_for_operator(self) -> bool:
-        """Return True if the original caller is an operator, even if a node forwarded the request."""
+        Raise TimeoutError after `timeout_s`, queueing included.
+        """
         trust = self.api.cluster.state().trust
         _, is_operator = share_of(self.identity, self.request.headers, trust)
-        return is_operator
+        return await slots.run(work, timeout_s, is_operator=is_operator)
 
     async def settle(self) -> None:
         """Wait until `state` is as fresh as the query requires. May raise Problem or Unavailable."""

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
+from cube.asyncutil.background_tasks import BackgroundTasks
+
 K = TypeVar("K")
 T = TypeVar("T")
 
@@ -19,6 +21,7 @@ class SingleFlight(Generic[K, T]):
 
     def __init__(self) -> None:
         self._tasks: dict[K, asyncio.Task[T]] = {}
+        self._running = BackgroundTasks()
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -30,20 +33,10 @@ class SingleFlight(Generic[K, T]):
         """Return the running task for `key`, or start `work` if there is none."""
         task = self._tasks.get(key)
         if task is None:
-            task = self._tasks[key] = asyncio.create_task(work(), name=f"once {key}")
-            task.add_done_callback(lambda done: self._end(key, done))
+            task = self._tasks[key] = self._running.start(work(), name=f"once {key}")
+            task.add_done_callback(lambda _: self._tasks.pop(key))
         return task
-
-    def _end(self, key: K, task: asyncio.Task[T]) -> None:
-        del self._tasks[key]
-        if not task.cancelled():
-            # Mark the exception as retrieved. Callers that still need the result will retry.
-            task.exception()
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them to finish."""
-        tasks = tuple(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await self._running.close()

@@ -190,8 +190,9 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
     if not forwarding.is_here(call, node):
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/volumes")
     # Without a limit, these requests could occupy every thread that calls the engine.
-    async with call.slot_in(call.api.engine_listings):
-        names = await call.api.cluster.local_tasks.volume_names()
+    names = await call.run_in_slot(
+        call.api.engine_listings, call.api.cluster.local_tasks.volume_names
+    )
     items = tuple(
         NodeVolumeView(
             name=name,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from cube.asyncutil.background_tasks import BackgroundTasks
 
 T = TypeVar("T")
 
@@ -19,13 +21,10 @@ class ToolSlots:
     def __init__(self, count: int) -> None:
         self._operators = asyncio.Semaphore(count)
         self._others = asyncio.Semaphore(count)
-        self._tasks: set[asyncio.Task[Any]] = set()  # the event loop holds only weak references
-
-    def of(self, *, is_operator: bool) -> asyncio.Semaphore:
-        return self._operators if is_operator else self._others
+        self._tasks = BackgroundTasks()
 
     async def run(
-        self, work: Callable[[], Awaitable[T]], timeout_s: float, *, is_operator: bool
+        self, work: Callable[[], Awaitable[T]], timeout_s: float | None, *, is_operator: bool
     ) -> T:
         """Run `work` in a slot. Cancel it and raise TimeoutError after `timeout_s`, queueing included.
 
@@ -34,12 +33,10 @@ class ToolSlots:
         """
 
         async def run_in_slot() -> T:
-            async with self.of(is_operator=is_operator):
+            async with self._operators if is_operator else self._others:
                 return await work()
 
-        task = asyncio.create_task(run_in_slot())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._tasks.start(run_in_slot())
         try:
             async with asyncio.timeout(timeout_s):
                 return await asyncio.shield(task)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 import aiohttp
 import msgspec
 
+from cube.asyncutil.background_tasks import BackgroundTasks
 from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -83,7 +84,7 @@ class HttpPeers:
         self._session: aiohttp.ClientSession | None = None
         self._scheme = "http" if tls is None else "https"
         self._tls: ssl.SSLContext | bool = True if tls is None else tls
-        self._requests: set[asyncio.Task[bytes]] = set()  # requests that are still unanswered
+        self._requests = BackgroundTasks()  # requests that are still unanswered
         self._slow_leader: str | None = None  # the address, if the last heartbeat's answer was late
 
     def _open(self) -> aiohttp.ClientSession:
@@ -97,9 +98,7 @@ class HttpPeers:
         )
 
     async def close(self) -> None:
-        for request in self._requests:
-            request.cancel()
-        await asyncio.gather(*self._requests, return_exceptions=True)
+        await self._requests.close()
         if self._session is not None:
             await self._session.close()
             self._session = None
@@ -150,7 +149,9 @@ class HttpPeers:
         return reply.lease_index if wants_lease else None
 
     async def _post_heartbeat(self, address: str, beat: object) -> bytes:
-        request = self._start(self._call("POST", address, "heartbeat", beat, LATE_ANSWER_TIMEOUT_S))
+        request = self._requests.start(
+            self._call("POST", address, "heartbeat", beat, LATE_ANSWER_TIMEOUT_S)
+        )
         await asyncio.wait({request}, timeout=HEARTBEAT_TIMEOUT_S)
         self._slow_leader = None if request.done() else address
         if not request.done():
@@ -159,7 +160,7 @@ class HttpPeers:
 
     async def log(self, address: str, request: LogRequest) -> bytes:
         wait_s, has_begun = request.wait_ms / 1000, asyncio.Event()
-        fetch = self._start(
+        fetch = self._requests.start(
             self._call(
                 "GET",
                 address,
@@ -176,18 +177,6 @@ class HttpPeers:
         if not await within(wait_s + LOG_LATE_S, has_begun.wait()):
             raise Unavailable(f"no response from {address} within {wait_s + LOG_LATE_S}s")
         return await fetch
-
-    def _start(self, call: Coroutine[None, None, bytes]) -> asyncio.Task[bytes]:
-        """Start a request that goes on if its caller stops waiting, until it ends or close()."""
-        request = asyncio.create_task(call)
-        self._requests.add(request)
-        request.add_done_callback(self._forget)
-        return request
-
-    def _forget(self, request: asyncio.Task[bytes]) -> None:
-        self._requests.discard(request)
-        if not request.cancelled():
-            request.exception()  # keeps asyncio from logging the failure of a late request
 
     async def state(self, address: str) -> bytes:
         return await self._call(

@@ -78,10 +78,10 @@ async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
     if call.api.volumes is None:
         return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
     try:
-        snapshots = await call.api.repository_reads.run(
+        snapshots = await call.run_in_slot(
+            call.api.repository_reads,
             partial(call.api.volumes.snapshots, name, id_),
             SNAPSHOTS_TIMEOUT_S,
-            is_operator=call.is_for_operator(),
         )
     except TimeoutError:
         detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"

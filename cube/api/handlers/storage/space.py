@@ -82,9 +82,8 @@ async def _measure(
                 if error.failure.code not in (FailureCode.FOREIGN, FailureCode.NOT_ASSIGNED):
                     raise
 
-    slots = call.api.volume_measurements
     with contextlib.suppress(TimeoutError):
-        await slots.run(measure, MEASURE_TIMEOUT_S, is_operator=call.is_for_operator())
+        await call.run_in_slot(call.api.volume_measurements, measure, MEASURE_TIMEOUT_S)
     return VolumeSpace(
         node=node.name,
         free_bytes=free_bytes,
