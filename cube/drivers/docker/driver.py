@@ -68,6 +68,9 @@ log = logging.getLogger(__name__)
 PENDING_MAX = 1_000  # maximum unhandled events; beyond this, all containers are rescanned instead
 # concurrent inspections in recover(); this leaves half of the thread pool free for other calls
 CONCURRENT_INSPECTS = 4
+# A start may have to restore its image and its network, and until the container runs, a sweep or
+# another start can remove that network again.
+RESTORES_MAX = 4
 INSPECT_RETRY_S = 1.0  # delay after a failed inspection
 # Keep this timeout short, because a user is waiting, possibly through another node that gives up
 # after 30 s.
@@ -286,16 +289,13 @@ class DockerDriver:
 
     async def _start(self, launch: Launch, session: Attachable | None) -> Observation:
         is_first = self._is_listed and launch.task_id not in self._attempts
-        restored: set[str] = set()
-        while True:
+        for _ in range(RESTORES_MAX):
             try:
                 return await self._try_start(launch, session, is_first=is_first)
             except DriverFailed as failure:
-                if failure.code in restored or not await self._restore_missing(
-                    launch, failure.code
-                ):
+                if not await self._restore_missing(launch, failure.code):
                     raise
-                restored.add(failure.code)
+        return await self._try_start(launch, session, is_first=is_first)
 
     async def _try_start(
         self, launch: Launch, session: Attachable | None, *, is_first: bool
