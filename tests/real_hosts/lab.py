@@ -1,0 +1,202 @@
+"""Run hosts in QEMU, on a bridge in a network namespace from which nothing else is reachable.
+
+All state is in files, so a later process can continue with hosts that are still running.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import time
+import zlib
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from tests.real_hosts.disk import HOSTS_MAX, ROUTER, address_of, mac_of
+
+TIMEOUT_S = 600  # for one command or condition; an emulated host is tens of times slower
+BOOT_TIMEOUT_S = 1800
+POLL_INTERVAL_S = 3
+MEMORY_MIB = 2048
+KERNEL_OPTIONS = (
+    "root=/dev/vda rw console=ttyS0 quiet mitigations=off nokaslr nowatchdog cryptomgr.notests"
+)
+SSH_OPTIONS = (
+    "StrictHostKeyChecking=no UserKnownHostsFile=/dev/null LogLevel=ERROR BatchMode=yes "
+    "KexAlgorithms=curve25519-sha256 ConnectTimeout=60 ServerAliveInterval=30 "
+    "ControlMaster=auto ControlPersist=yes"  # a handshake takes seconds, so share one connection
+)
+
+
+class CommandFailed(Exception):
+    """A command exited with an error, or timed out."""
+
+
+def eventually(check: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
+    """Call `check` until it stops failing. Raise its last error after `timeout_s`."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            check()
+        except (AssertionError, CommandFailed):
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_INTERVAL_S)
+        else:
+            return
+
+
+def _run(*argv: str | Path, data: bytes = b"") -> str:
+    try:
+        done = subprocess.run(argv, input=data, capture_output=True, timeout=TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired as error:
+        raise CommandFailed(f"{argv[-1]}: no result after {TIMEOUT_S} s") from error
+    if done.returncode:
+        output = (done.stdout + done.stderr).decode(errors="replace")
+        raise CommandFailed(f"{argv[-1]}: exit code {done.returncode}: {output}")
+    return done.stdout.decode(errors="replace").strip()
+
+
+class Lab:
+    """Three hosts, and a laptop on their network that runs `program` without emulation."""
+
+    def __init__(self, directory: Path, program: Path) -> None:
+        self.directory = directory
+        self.program = program
+        self.hosts = [Host(self, number) for number in range(1, HOSTS_MAX + 1)]
+        self._namespace = Path(f"/run/netns/cube-vm-{zlib.crc32(bytes(directory))}")
+        self.enter = ("nsenter", f"--net={self._namespace}")
+
+    def outside(self, *argv: str | Path, data: bytes = b"") -> str:
+        """Run a command on the laptop and return its output."""
+        return _run(*self.enter, *argv, data=data)
+
+    def cube(self, *arguments: str | Path, data: bytes = b"") -> str:
+        home = self.directory / "laptop"
+        places = (f"HOME={home}", f"CUBE_PROGRAMS={home}/programs", f"CUBE_DATA_DIR={home}/none")
+        return self.outside(
+            "env", "-i", f"PATH={os.defpath}", *places, self.program, *arguments, data=data
+        )
+
+    def items(self, *arguments: str) -> list[dict[str, Any]]:
+        return list(json.loads(self.cube(*arguments, "-o", "json"))["items"])
+
+    def on_all(self, action: Callable[[Host], object]) -> None:
+        with ThreadPoolExecutor(len(self.hosts)) as pool:
+            list(pool.map(action, self.hosts))
+
+    def start(self, disk: Path) -> None:
+        """Create and boot the hosts that are not running yet."""
+        (self.directory / "laptop").mkdir(parents=True, exist_ok=True)
+        if not self._namespace.exists():
+            _run("ip", "netns", "add", self._namespace.name)
+            lines = ["link set lo up", f"link add lan address {mac_of(254)} up type bridge"]
+            lines.append(f"address add {ROUTER}/24 dev lan")
+            for host in self.hosts:
+                lines.append(f"tuntap add {host.name} mode tap")
+                lines.append(f"link set {host.name} master lan up")
+            self.outside("ip", "-batch", "-", data="\n".join(lines).encode())
+        for host in self.hosts:
+            host.create(disk)
+        self.on_all(Host.boot)
+
+    def destroy(self) -> None:
+        self.on_all(Host.unplug)
+        if self._namespace.exists():
+            _run("ip", "netns", "delete", self._namespace.name)
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Host:
+    """A virtual machine. Its console is written to the file `console` in its directory."""
+
+    def __init__(self, lab: Lab, number: int) -> None:
+        self.name = f"h{number}"
+        self.address = address_of(number)
+        self._mac = mac_of(number)
+        self._lab = lab
+        self._directory = lab.directory / self.name
+
+    def ssh_command(self) -> list[str]:
+        options = [f"-o{option}" for option in SSH_OPTIONS.split()]
+        options += ["-F/dev/null", f"-i{self._directory}/key", f"-S{self._directory}/ssh"]
+        return [*self._lab.enter, "ssh", *options, f"root@{self.address}"]
+
+    def run(self, script: str, data: bytes = b"") -> str:
+        """Run a shell script as root, stopping at its first error, and return its output."""
+        return _run(*self.ssh_command(), f"set -eo pipefail; {script} # on {self.name}", data=data)
+
+    def put(self, path: str, data: bytes, mode: int = 0o644) -> None:
+        self.run(f"install -D -m {mode:o} /dev/stdin {path}", data)
+
+    def create(self, disk: Path) -> None:
+        if self._directory.exists():
+            return
+        self._directory.mkdir()
+        for name in ("root.img", "vmlinuz", "initrd", "key"):
+            (self._directory / name).hardlink_to(disk / name)
+        _run("qemu-img", "create", "-fqcow2", "-Fraw", "-broot.img", self._directory / "disk")
+
+    def boot(self) -> None:
+        """Turn the host on if it is off, and wait until Docker is running."""
+        if self._pid() is None:
+            self._lab.outside("qemu-system-x86_64", *self._qemu_options())
+        eventually(lambda: self.run("systemctl is-active docker"), BOOT_TIMEOUT_S)
+
+    def shut_down(self) -> None:
+        self.run("systemctl poweroff --no-block")
+        self._wait_until_off()
+
+    def unplug(self) -> None:
+        """Cut the power. The host loses its page cache, but nothing that it has sent to its disk."""
+        if (pid := self._pid()) is not None:
+            os.kill(pid, signal.SIGKILL)
+        self._wait_until_off()
+
+    def _wait_until_off(self) -> None:
+        def is_off() -> None:
+            assert self._pid() is None, f"{self.name} is still running"
+
+        eventually(is_off)
+        hang_up = ["ssh", "-F/dev/null", f"-S{self._directory}/ssh", "-Oexit", self.name]
+        subprocess.run(hang_up, capture_output=True, check=False)
+
+    def _pid(self) -> int | None:
+        try:
+            pid = int((self._directory / "pid").read_text())
+            command = Path(f"/proc/{pid}/cmdline").read_bytes()
+        except (OSError, ValueError):
+            return None
+        return pid if bytes(self._directory / "disk") in command else None
+
+    def _qemu_options(self) -> list[str]:
+        here, kernel = self._directory, f"{KERNEL_OPTIONS} systemd.hostname={self.name}"
+        has_kvm = os.access("/dev/kvm", os.W_OK)
+        bogomips = re.search(r"bogomips\s*: ([\d.]+)", Path("/proc/cpuinfo").read_text())
+        if bogomips and not has_kvm:
+            # On a busy machine the guest calibrates its clock wrongly, and systemd then freezes.
+            kernel += f" no_timer_check tsc=reliable tsc_early_khz={float(bogomips[1]) * 500:.0f}"
+        options = [
+            ("machine", "q35"),
+            ("accel", "kvm" if has_kvm else "tcg,tb-size=1024"),
+            ("cpu", "Nehalem"),
+            ("m", MEMORY_MIB),
+            ("display", "none"),
+            ("pidfile", here / "pid"),
+            ("kernel", here / "vmlinuz"),
+            ("initrd", here / "initrd"),
+            ("append", kernel),
+            ("serial", f"file:{here}/console"),
+            ("drive", f"file={here}/disk,if=virtio,cache=writeback"),
+            ("device", "virtio-rng-pci"),
+            ("netdev", f"tap,id=lan,ifname={self.name},script=no,downscript=no"),
+            ("device", f"virtio-net-pci,netdev=lan,romfile=,mac={self._mac}"),
+        ]
+        words = [word for name, value in options for word in (f"-{name}", str(value))]
+        return ["-nodefaults", "-daemonize", *words]
