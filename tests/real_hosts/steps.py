@@ -198,10 +198,14 @@ def _check_limits(lab: Lab, host: Host, kind: str, driver: str, parent: str) -> 
 
 def firewalld(lab: Lab) -> str:
     """Turn firewalld on, and leave it on for the later steps."""
-    lab.on_all(lambda host: host.run(f"systemctl enable --now firewalld; {OPEN_FIREWALLD}"))
-    eventually(partial(_check_all, lab))
-    lab.on_all(lambda host: host.run("firewall-cmd --reload"))
-    eventually(partial(_check_all, lab))
+
+    def run(script: str, host: Host) -> None:
+        eventually(lambda: host.run(script))  # under emulation, D-Bus may time out
+
+    lab.on_all(partial(run, "systemctl enable --now firewalld"))
+    for script in (OPEN_FIREWALLD, "firewall-cmd --reload"):
+        lab.on_all(partial(run, script))
+        eventually(partial(_check_all, lab))
     for host in lab.hosts:
         _check_firewalld_blocks(lab, host)
     return f"firewalld {lab.hosts[0].run('firewall-cmd --version')} was started and reloaded"
