@@ -6,6 +6,8 @@ its tasks. With few cores, every phase except the idle one overloads the machine
 little about separate hosts. Two cores are enough for 30 agents, but not for 100.
 The counts show whether overload makes the cluster unstable.
 
+With --light, lightweight nodes (see _light_nodes.py) join the agents, and the cluster only rests.
+
 Linux shares the cores equally, which would leave the leader a fiftieth of a core. Unless --equal is
 given, all agents but the first few, which become the voters, therefore run at a lower priority.
 """
@@ -17,6 +19,7 @@ import contextlib
 import os
 import re
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -33,6 +36,7 @@ TASKS_PER_NODE = 10
 JOINING_MAX = 10  # agents that start at the same time
 FAVOURED = 7  # five voters and their first replacements
 NICENESS = 8
+LIGHT_PER_PROCESS = 100
 # A fifth of the default rates. While members join or fail, gossip costs each agent about 2 % of a
 # core, which is too much for two cores and a hundred agents.
 SLOW_GOSSIP = {
@@ -61,6 +65,8 @@ class Run:
         self.cluster = cluster
         self.results: Json = {}
         self.killed: set[str] = set()
+        self.light_count = 0
+        self.light_processes: list[subprocess.Popen[bytes]] = []
         self._lines_read: Counter[str] = Counter()
 
     @contextlib.contextmanager
@@ -92,6 +98,7 @@ class Run:
     def get(self, path: str) -> Json:
         """Ask the oldest running agent. Return {} if it does not answer."""
         self.cluster.check_alive()
+        assert all(process.poll() is None for process in self.light_processes)
         return self.cluster.running()[0].try_get(path) or {}
 
     def items(self, path: str) -> list[Json]:
@@ -107,16 +114,17 @@ class Run:
     def has_settled(self, tasks: int) -> bool:
         """Return True if exactly the killed nodes are down, and `tasks` tasks run on the others."""
         statuses = {node["name"]: node["status"] for node in self.items("/v1/nodes?limit=1000")}
-        if statuses != {node.name: "ready" if node.runs else "down" for node in self.cluster.nodes}:
+        expected = {node.name: "ready" if node.runs else "down" for node in self.cluster.nodes}
+        if statuses != expected | {f"light{number}": "ready" for number in range(self.light_count)}:
             return False
         groups = self.get(f"/v1/jobs/{JOB}").get("groups", {}) if tasks else {}
         return bool(sum(group["healthy"] for group in groups.values()) == tasks)
 
 
-def lower_priority(node: Node) -> None:
-    os.setpriority(os.PRIO_PROCESS, node.pid, NICENESS)
+def lower_priority(pid: int) -> None:
+    os.setpriority(os.PRIO_PROCESS, pid, NICENESS)
     with contextlib.suppress(OSError):  # with autogroups, only the session's niceness counts
-        Path(f"/proc/{node.pid}/autogroup").write_text(str(NICENESS))
+        Path(f"/proc/{pid}/autogroup").write_text(str(NICENESS))
 
 
 def form(run: Run, count: int, *, is_equal: bool) -> None:
@@ -127,10 +135,24 @@ def form(run: Run, count: int, *, is_equal: bool) -> None:
     for number in range(2, count + 1):
         node = cluster.start(cluster.add(f"n{number}"), first)
         if number > FAVOURED and not is_equal:
-            lower_priority(node)
+            lower_priority(node.pid)
         if number == FAVOURED or number % JOINING_MAX == 0:
             wait_for("the new nodes are ready", lambda: run.has_settled(0), PHASE_S)
     wait_for("every node is ready", lambda: run.has_settled(0), PHASE_S)
+
+
+def add_light_nodes(run: Run, count: int) -> None:
+    cluster = run.cluster
+    environment = os.environ | cluster.environment | {"CUBE_JOIN_TOKEN": cluster.token}
+    command = [sys.executable, str(Path(__file__).with_name("_light_nodes.py"))]
+    command += [str(cluster.directory), cluster.nodes[0].address]
+    for first in range(0, count, LIGHT_PER_PROCESS):
+        run.light_count = min(count, first + LIGHT_PER_PROCESS)
+        numbers = [str(first), str(run.light_count - first)]
+        with (cluster.directory / "light.log").open("ab") as log:
+            process = subprocess.Popen([*command, *numbers], env=environment, stderr=log)
+        run.light_processes.append(process)
+        wait_for("the light nodes are ready", lambda: run.has_settled(0), PHASE_S)
 
 
 def cpu_and_memory(run: Run, seconds: float) -> Json:
@@ -182,10 +204,11 @@ def run_phases(run: Run, options: argparse.Namespace) -> None:
     tasks = TASKS_PER_NODE * count
     with run.phase("form"):
         form(run, count, is_equal=options.equal)
+        add_light_nodes(run, options.light)
     with run.phase("idle") as result:
         time.sleep(SETTLE_S)
         result |= cpu_and_memory(run, seconds)
-    if options.idle_only:
+    if options.idle_only or options.light:
         return
     with run.phase("start_tasks") as result:
         result["tasks"] = tasks
@@ -202,6 +225,7 @@ def run_phases(run: Run, options: argparse.Namespace) -> None:
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench nodes", description=__doc__)
     parser.add_argument("--nodes", type=int, default=100, help="from 5 to 254, or fewer if idle")
+    parser.add_argument("--light", type=int, default=0, help="lightweight nodes to add")
     parser.add_argument("--seconds", type=float, default=30.0, help="of each CPU measurement")
     parser.add_argument("--idle-only", action="store_true", help="run no tasks and kill no nodes")
     parser.add_argument("--equal", action="store_true", help="give all agents the same priority")
@@ -216,8 +240,11 @@ def main(args: list[str]) -> dict[str, Any]:
         try:
             run_phases(run, options)
         finally:
+            for process in run.light_processes:
+                process.kill()
+                process.wait()
             run.cluster.stop()
-            for node in run.cluster.nodes if options.logs else ():
+            for log in Path(directory).glob("*.log") if options.logs else ():
                 options.logs.mkdir(parents=True, exist_ok=True)
-                (options.logs / node.log.name).write_bytes(node.log.read_bytes())
-    return {"nodes": options.nodes, **run.results}
+                (options.logs / log.name).write_bytes(log.read_bytes())
+    return {"nodes": options.nodes, "light_nodes": options.light, **run.results}
