@@ -228,6 +228,7 @@ class Node:
             known_addresses=self._voters_http,
             on_obstacle=self._on_no_log_source,
             on_removed=self.removed.set,
+            wants_lease=lambda: self._worker_loop.wants_lease,
         )
 
     def _make_node_gc(self) -> GarbageCollector:

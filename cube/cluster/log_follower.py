@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.core.following import Result, Source, Sources
+from cube.cluster.core.following import PACE_MS, Result, Source, Sources, pace_ms_for
 from cube.cluster.state_feed import StateFeed
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
@@ -20,16 +20,19 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import LogRequest
 from cube.ports.log import Log, LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
+from cube.scheduler.liveness import heartbeat_stretch_of
 
 # A voter answers a poll after this long even if it has no new entries, so that the polling node can
 # detect a dead voter.
 LONG_POLL_MS = 1_000
+# In a large cluster, polls are stretched like heartbeats, up to the longest wait that voters grant.
+STRETCH_MAX = 5
 # how often to check whether this node should follow another node, and which one
 POLL_INTERVAL_S = 0.25
 # A voter that has a leader waits this many intervals, unless the log reports a change.
 VOTER_INTERVALS = 20
-# length of each sleep, kept short so that a pause can end early when a local caller awaits an entry
-STEP_S = 0.005
+# A pause between requests is slept in steps, so that it can end when a local caller awaits an entry.
+STEPS_PER_PACE = 4
 # A voter that has had no leader for this long may have been removed from the cluster without being
 # notified.
 LEADERLESS_MS = 2_000
@@ -56,13 +59,18 @@ class LogFollower:
         known_addresses: Callable[[], Sequence[str]],
         on_obstacle: Callable[[str], None] = lambda _: None,
         on_removed: Callable[[], None] = lambda: None,
+        wants_lease: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the follower.
 
         `known_addresses` returns HTTP addresses to try in addition to those in the state. `on_obstacle`
         receives a message explaining why no node can be followed. `on_removed` is called, possibly
-        more than once, when this node has been removed from the cluster.
+        more than once, when this node has been removed from the cluster. While `wants_lease`
+        returns True, requests are not slowed down in a large cluster, because a lease counts only
+        once its entry has arrived.
         """
+        self._wants_lease = wants_lease
+        self._stretch = 1  # of the next poll; the log has been told to expect it
         self._node_id = node_id
         self._log = log
         self._feed = feed
@@ -101,6 +109,7 @@ class LogFollower:
                     now_ms,
                     is_awaited=is_awaited,
                     keep=self.source if is_fetching_snapshot else None,
+                    pace_ms=self._pace_ms(),
                 )
             if choice is None:
                 self.source = self._next = None
@@ -109,6 +118,14 @@ class LogFollower:
                 await self._pause(choice.at_ms)
             else:
                 await self._fetch_from(choice.address)
+
+    def _pace_ms(self) -> int:
+        return PACE_MS if self._wants_lease() else pace_ms_for(len(self._feed.state.nodes))
+
+    def _next_stretch(self) -> int:
+        if self._wants_lease():
+            return 1
+        return min(heartbeat_stretch_of(self._feed.state, self._node_id), STRETCH_MAX)
 
     async def _rest(self) -> None:
         """Wait until this node may have a reason to follow another node."""
@@ -171,7 +188,9 @@ class LogFollower:
         nodes change.
         """
         left_s = (until_ms - self._clock.monotonic_ms()) / 1000
-        await asyncio.sleep(min(left_s, STEP_S if left_s < POLL_INTERVAL_S else POLL_INTERVAL_S))
+        step_s = self._pace_ms() / STEPS_PER_PACE / 1000
+        is_near = left_s < POLL_INTERVAL_S + step_s * STEPS_PER_PACE
+        await asyncio.sleep(min(left_s, step_s if is_near else POLL_INTERVAL_S))
 
     async def _fetch_from(self, address: str) -> None:
         position = self._log.position()
@@ -186,12 +205,13 @@ class LogFollower:
             node_id=self._node_id,
             was_member=self._node_id in self._feed.state.nodes,
             position=position,
-            wait_ms=LONG_POLL_MS,
+            wait_ms=self._stretch * LONG_POLL_MS,
         )
         self._has_more = False
         try:
             answer = await self._remote.log(address, request)
-            taken = await self._log.take(address, answer)
+            self._stretch = self._next_stretch()
+            taken = await self._log.take(address, answer, self._stretch)
         except Redirected as redirect:
             self._sources.on_redirect(address, redirect.leader, self._clock.monotonic_ms())
             self._drop_source(address, "")

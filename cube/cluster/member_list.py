@@ -16,7 +16,7 @@ import msgspec
 from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.effects import MemberChanged
 from cube.gossip.member import META_BYTES_MAX, STATS_BYTES_MAX, Member
-from cube.gossip.swim import STATS_ROUNDS_MEMBERS_MAX
+from cube.gossip.swim import SMALL_CLUSTER_MAX
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
@@ -126,7 +126,7 @@ def stats_interval_s(members: int) -> float:
 
     Every member receives every update, so the interval grows with the size of the cluster.
     """
-    return STATS_INTERVAL_S * max(1, math.ceil(members / STATS_ROUNDS_MEMBERS_MAX))
+    return STATS_INTERVAL_S * max(1, math.ceil(members / SMALL_CLUSTER_MAX))
 
 
 class MemberList:

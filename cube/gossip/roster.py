@@ -86,6 +86,7 @@ class Roster:
         If the other node lists a member as dead but this node considers it live, the member is only
         marked as suspect. After a partition, each side wrongly considers the other side dead.
         """
+        is_first_contact = len(self.members) == 1
         for claim in theirs:
             accuser = NO_NODE
             known = self.members.get(claim.node_id)
@@ -94,6 +95,10 @@ class Roster:
                 claim = msgspec.structs.replace(claim, state=MemberState.SUSPECT)
                 accuser = source
             self._learn(now_ms, claim, accuser)
+            if is_first_contact and claim.node_id not in (self.self_id, source):
+                # The list is news only to this node. Passing it on would cost hundreds of packets
+                # for each node that joins a large cluster.
+                self._rumours.forget(claim.node_id)
 
     def suspect(self, now_ms: int, node_id: NodeId) -> None:
         """Mark a member as suspect because it failed this node's own probe."""

@@ -22,19 +22,18 @@ class Topic(enum.IntEnum):
 
 
 class _Entry:
-    __slots__ = ("order", "rumour", "sent", "size_bytes", "topic")
+    __slots__ = ("order", "rumour", "sent", "size_bytes")
 
-    def __init__(self, topic: Topic, rumour: Rumour, order: int) -> None:
-        self.topic = topic
+    def __init__(self, rumour: Rumour, order: int) -> None:
         self.rumour = rumour
         self.size_bytes = rumour_bytes(rumour)
         self.sent = 0
         self.order = order
 
-    def urgency(self) -> tuple[int, int, int]:
+    def urgency(self) -> tuple[int, int]:
         # Prefer the rumours that have been sent least often, so that new rumours overtake old ones.
         # Break ties by recency.
-        return (self.topic, self.sent, -self.order)
+        return (self.sent, -self.order)
 
 
 class RumourQueue:
@@ -46,16 +45,17 @@ class RumourQueue:
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
-        self._entries: dict[tuple[Topic, NodeId, NodeId], _Entry] = {}
+        # by topic, then by the member and its accuser
+        self._entries: dict[Topic, dict[tuple[NodeId, NodeId], _Entry]] = {t: {} for t in Topic}
         self._order = 0
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return sum(map(len, self._entries.values()))
 
     @property
     def has_life(self) -> bool:
         """Return True if a rumour about a member's liveness or metadata is queued."""
-        return any(key[0] is Topic.LIFE for key in self._entries)
+        return bool(self._entries[Topic.LIFE])
 
     def add_life(self, member: Member, accuser: NodeId = NO_NODE, *, with_meta: bool) -> None:
         """Queue a rumour about the member's address and liveness, replacing earlier ones."""
@@ -77,7 +77,8 @@ class RumourQueue:
         self._drop(Topic.STATS, node_id)
 
     def clear(self) -> None:
-        self._entries.clear()
+        for entries in self._entries.values():
+            entries.clear()
 
     def take(
         self, available_bytes: int, live_count: int, recipient: NodeId, *, with_stats: bool = True
@@ -87,38 +88,34 @@ class RumourQueue:
         Rumours about the recipient itself are skipped. At most RUMOURS_MAX are returned.
         """
         taken: list[Rumour] = []
-        entries = [e for e in self._entries.values() if with_stats or e.topic is Topic.LIFE]
-        for entry in sorted(entries, key=_Entry.urgency):
-            if (
-                len(taken) == RUMOURS_MAX - 1
-            ):  # leave room for a rumour that tells the recipient it is suspected
-                break
-            if entry.rumour.member.node_id == recipient:
-                # Count the rumour as sent, or it would never expire in a two-node cluster.
+        for topic in Topic if with_stats else (Topic.LIFE,):
+            entries, sends_max = self._entries[topic], self._sends_max(topic, live_count)
+            for entry in sorted(entries.values(), key=_Entry.urgency):
+                # leave space for a rumour that tells the recipient that it is suspected
+                if len(taken) == RUMOURS_MAX - 1:
+                    break
+                # A rumour about the recipient counts as sent, or it would never expire in a
+                # two-node cluster.
+                if entry.rumour.member.node_id != recipient:
+                    if entry.size_bytes > available_bytes:
+                        continue
+                    available_bytes -= entry.size_bytes
+                    taken.append(entry.rumour)
                 entry.sent += 1
-                continue
-            if entry.size_bytes > available_bytes:
-                continue
-            available_bytes -= entry.size_bytes
-            taken.append(entry.rumour)
-            entry.sent += 1
-        self._retire(live_count)
+                if entry.sent >= sends_max:
+                    del entries[entry.rumour.member.node_id, entry.rumour.accuser]
         return tuple(taken)
 
-    def _retire(self, live_count: int) -> None:
-        spread = math.log(live_count + 1)
-        limits = {
-            Topic.LIFE: math.ceil(self._settings.retransmit_mult * spread),
-            Topic.STATS: math.ceil(self._settings.stats_retransmit_mult * spread),
-        }
-        for key in [k for k, e in self._entries.items() if e.sent >= limits[e.topic]]:
-            del self._entries[key]
+    def _sends_max(self, topic: Topic, live_count: int) -> int:
+        settings = self._settings
+        mult = settings.retransmit_mult if topic is Topic.LIFE else settings.stats_retransmit_mult
+        return math.ceil(mult * math.log(live_count + 1))
 
     def _put(self, topic: Topic, rumour: Rumour) -> None:
         self._order += 1
-        key = (topic, rumour.member.node_id, rumour.accuser)
-        self._entries[key] = _Entry(topic, rumour, self._order)
+        self._entries[topic][rumour.member.node_id, rumour.accuser] = _Entry(rumour, self._order)
 
     def _drop(self, topic: Topic, node_id: NodeId) -> None:
-        for key in [k for k in self._entries if k[0] is topic and k[1] == node_id]:
-            del self._entries[key]
+        entries = self._entries[topic]
+        for key in [key for key in entries if key[0] == node_id]:
+            del entries[key]

@@ -37,8 +37,9 @@ LEAVE_FANOUT = 10  # number of members that a leaving node notifies directly
 # above this cluster size, full syncs become less frequent each time the cluster doubles
 SYNC_SCALE_FROM = 32
 # In a larger cluster, some member always has new statistics, so gossip rounds for them would never
-# stop. There, statistics only fill the spare space of probes and their answers.
-STATS_ROUNDS_MEMBERS_MAX = 20
+# stop. There, statistics only fill the spare space of probes and their answers, and a member with
+# poor health gossips less often.
+SMALL_CLUSTER_MAX = 20
 IDLE_MS = 60_000  # tick interval while the gossip state machine is idle
 
 
@@ -124,7 +125,7 @@ class Swim:
 
         A node that is leaving should wait until they have been sent.
         """
-        if self.live_count > STATS_ROUNDS_MEMBERS_MAX:
+        if self.live_count > SMALL_CLUSTER_MAX:
             return self._rumours.has_life
         return bool(self._rumours)
 
@@ -271,16 +272,18 @@ class Swim:
     def _gossip_if_due(self, now_ms: int) -> None:
         if now_ms < self._gossip_ms or not self.has_pending_rumours:
             return
-        self._gossip_ms = now_ms + self.settings.gossip_ms
+        # Missed probes may mean overload, which more packets would make worse.
+        is_large = self.live_count > SMALL_CLUSTER_MAX
+        interval_ms = self.settings.gossip_ms
+        self._gossip_ms = now_ms + (self._health.scale(interval_ms) if is_large else interval_ms)
         audience = self._roster.live_others() + self._roster.newly_dead(now_ms)
         if not audience:
             # There is no member to gossip to, and new members get the full member list anyway.
             self._rumours.clear()
             return
         count = min(self.settings.gossip_fanout, len(audience))
-        with_stats = self.live_count <= STATS_ROUNDS_MEMBERS_MAX
         for member in self._rng.sample(audience, count):
-            self._outbox.send_rumours(member.address, member.node_id, with_stats=with_stats)
+            self._outbox.send_rumours(member.address, member.node_id, with_stats=not is_large)
 
     def _sync_if_due(self, now_ms: int) -> None:
         if now_ms < self._sync_ms:

@@ -208,13 +208,16 @@ class Log(Protocol):
         """
         ...
 
-    async def take(self, source: str, answer: bytes) -> Taken:
+    async def take(self, source: str, answer: bytes, stretch: int = 1) -> Taken:
         """Store and apply the log entries or snapshot piece that the member `source` served with feed().
 
         The response also identifies the leader. `source` can be any name that stays the same across
         the pieces of a snapshot. If this member is the leader or a voter in contact with the
         leader, it only stores the entries that it lacks. No acknowledgement is sent. Raise
         BadPacket for an invalid response, and Unavailable for other failures.
+
+        A learner forgets the leader after a few seconds without a response. A caller that polls
+        less often than once a second multiplies that time by `stretch`.
         """
         ...
 
@@ -251,10 +254,10 @@ class Log(Protocol):
 ENTRY_BYTES_MAX = 1 << 20  # 1 MiB, the size of one batch of entries (see cube/raft/settings.py)
 # The number of learners that a cluster is designed for. Each learner keeps two idle connections to
 # the leader.
-LEARNERS_MAX = 200
-# The maximum number of members that may wait for new entries in this member's feed() at once. Any
-# additional members must use another voter.
-FOLLOWERS_MAX = 128
+LEARNERS_MAX = 500
+# The maximum number of members that may wait for new entries in this member's feed() at once. A single
+# voter may have to serve all learners, and the voters that have lost contact with the leader.
+FOLLOWERS_MAX = LEARNERS_MAX + 8
 # The maximum size of a feed() response. It leaves room for a batch, or a single entry of any size,
 # plus metadata.
 FEED_BYTES_MAX = 8 << 20

@@ -50,13 +50,14 @@ class Learner:
         self._replication = replication
         self._election = election
         self._dialled_leader: Peer | None = None  # the leader that proposals are forwarded to
+        self.confirmation_timeout_s = LEADER_CONFIRMATION_TIMEOUT_S
 
     def position(self) -> LogPosition:
         """Return the position of the last entry known to be committed."""
         index = self._member.commit_index
         return LogPosition(index, self._journal.term_at(index))
 
-    def take(self, source: str, answer: Answer) -> Taken:
+    def take(self, source: str, answer: Answer, stretch: int = 1) -> Taken:
         """Store the entries or snapshot piece fetched from another member. See Log.take.
 
         Raise BadPacket for an invalid response, and OSError if a snapshot piece cannot be stored.
@@ -73,6 +74,7 @@ class Learner:
             self._take_entries(source, answer)
             resumed, is_more = 0, answer.commit_index > member.commit_index
         self._observe_leadership(office)
+        self.confirmation_timeout_s = stretch * LEADER_CONFIRMATION_TIMEOUT_S
         position = self.position()
         if resumed:
             assert isinstance(answer, Piece)
@@ -147,7 +149,7 @@ class Learner:
         Forget the leader if no recent response has confirmed that it still leads.
         """
         member, transport = self._member, self._transport
-        if not member.is_voter and monotonic() - member.heard_at > LEADER_CONFIRMATION_TIMEOUT_S:
+        if not member.is_voter and monotonic() - member.heard_at > self.confirmation_timeout_s:
             member.set_leader(None)
         wanted = None if member.is_voter else member.leader
         # The connection to the leader may have been dropped while applying old entries that predate

@@ -253,14 +253,14 @@ class PySyncObjLog:
         self._running_node()
         return await self._feed.feed(position, wait_ms)
 
-    async def take(self, source: str, answer: bytes) -> Taken:
+    async def take(self, source: str, answer: bytes, stretch: int = 1) -> Taken:
         decoded = decode_answer(answer)
         if self.status().fault:
             raise Unavailable(self.status().fault)
 
         def take(node: RaftNode, settle: Callback) -> None:
             try:
-                settle(node.learner.take(source, decoded), Reason.SUCCESS)
+                settle(node.learner.take(source, decoded, stretch), Reason.SUCCESS)
             except BadPacket as error:
                 settle(error, Reason.SUCCESS)
 

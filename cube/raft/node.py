@@ -23,7 +23,7 @@ from cube.raft.directory import (
 )
 from cube.raft.election import Election
 from cube.raft.feeding import Office, View
-from cube.raft.learner import LEADER_CONFIRMATION_TIMEOUT_S, Learner
+from cube.raft.learner import Learner
 from cube.raft.library import Message, Peer, monotonic
 from cube.raft.member import Member
 from cube.raft.membership import STEP_S, Membership
@@ -313,7 +313,7 @@ class RaftNode:
         if self.journal.fault:
             return False
         if not member.is_leader:
-            window = window if member.is_voter else LEADER_CONFIRMATION_TIMEOUT_S
+            window = window if member.is_voter else self.learner.confirmation_timeout_s
             return member.leader is not None and now - member.heard_at < window
         responding = sum(now - member.answered_at[peer] < window for peer in member.peers)
         return responding + 1 >= member.quorum_size

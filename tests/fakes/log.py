@@ -233,7 +233,7 @@ class FakeLog:
             await asyncio.sleep(FEED_POLL_INTERVAL_MS / 1000)
         raise AssertionError("the last look answers")
 
-    async def take(self, source: str, answer: bytes) -> Taken:
+    async def take(self, source: str, answer: bytes, stretch: int = 1) -> Taken:
         cluster = self.cluster
         try:
             response = msgspec.msgpack.decode(answer, type=FakeAnswer)

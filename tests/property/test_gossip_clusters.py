@@ -8,9 +8,11 @@ import statistics
 import pytest
 
 from cube.cluster.member_list import stats_interval_s
+from cube.gossip.effects import Send
 from cube.gossip.member import MemberState
+from cube.gossip.packets import Gossip, Sync
 from cube.gossip.settings import GossipSettings
-from cube.gossip.swim import STATS_ROUNDS_MEMBERS_MAX
+from cube.gossip.swim import SMALL_CLUSTER_MAX
 from cube.model.ids import NodeId
 from tests.fakes.gossip_world import World
 
@@ -278,8 +280,36 @@ def test_gossip_converges_once_random_faults_stop() -> None:
 
 
 def test_stats_cause_no_extra_packets_in_a_large_cluster() -> None:
-    world = formed(7, STATS_ROUNDS_MEMBERS_MAX + 1)
+    world = formed(7, SMALL_CLUSTER_MAX + 1)
     world.run(MINUTE_MS)
     for name, swim in world.nodes.items():
         assert swim.set_stats(world.now_ms, name.encode()) == []
         assert not swim.has_pending_rumours
+
+
+def test_new_member_does_not_repeat_the_member_list_to_the_cluster() -> None:
+    world = formed(8, 30)
+    world.run(MINUTE_MS)
+    newcomer = world.boot("n030")
+    table = Sync(NodeId("n000"), world.nodes["n000"].members())
+    newcomer.on_answer(world.now_ms, "n000:7702", table)
+    assert newcomer.live_count == 31
+    packets = [
+        effect.packet
+        for after_ms in range(0, 900, 100)
+        for effect in newcomer.on_tick(world.now_ms + after_ms)
+        if isinstance(effect, Send) and isinstance(effect.packet, Gossip)
+    ]
+    assert {r.member.node_id for packet in packets for r in packet.rumours} <= {"n000"}
+
+
+def test_members_of_a_large_cluster_gossip_less_while_their_probes_go_unanswered() -> None:
+    world = formed(9, 30)
+    world.loss = 0.6
+    world.run(20_000)
+    world.counts.clear()
+    world.run(20_000)
+    # Gossip rounds at the full rate would be 15 packets a second.
+    assert world.counts["packets"] / 30 / 20 < 10
+    world.loss = 0.0
+    world.run_until(world.all_alive, MINUTE_MS)

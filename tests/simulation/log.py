@@ -312,7 +312,7 @@ class RaftLog:
         )
         return msgspec.msgpack.encode(answer)
 
-    async def take(self, source: str, answer: bytes) -> Taken:
+    async def take(self, source: str, answer: bytes, stretch: int = 1) -> Taken:
         member, disk = self.member, self.member.disk
         try:
             decoded = msgspec.msgpack.decode(answer, type=Answer)

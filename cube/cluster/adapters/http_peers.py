@@ -34,7 +34,7 @@ PROGRESS_TIMEOUT_S = 2.0
 CPU_SAMPLES_TIMEOUT_S = 3.0  # shorter than a round of the autoscaler
 # A membership change must wait for earlier changes to finish and then be committed itself.
 VOTE_TIMEOUT_S = 20.0
-# extra time to allow after the requested long-poll duration before trying another voter
+# Before trying another voter, allow as much extra time as the long poll may take, and at least this.
 LOG_LATE_S = 1.0
 # allows for a large response over a slow link, as long as data keeps arriving
 LOG_TRANSFER_S = 30.0
@@ -160,13 +160,14 @@ class HttpPeers:
 
     async def log(self, address: str, request: LogRequest) -> bytes:
         wait_s, has_begun = request.wait_ms / 1000, asyncio.Event()
+        patience_s = wait_s + max(wait_s, LOG_LATE_S)
         fetch = self._requests.start(
             self._call(
                 "GET",
                 address,
                 "log",
                 None,
-                wait_s + LATE_ANSWER_TIMEOUT_S,
+                patience_s + LATE_ANSWER_TIMEOUT_S,
                 query=_log_query(request),
                 total_s=wait_s + LOG_TRANSFER_S,
                 bytes_max=FEED_BYTES_MAX,
@@ -174,8 +175,8 @@ class HttpPeers:
             )
         )
         fetch.add_done_callback(lambda _: has_begun.set())
-        if not await within(wait_s + LOG_LATE_S, has_begun.wait()):
-            raise Unavailable(f"no response from {address} within {wait_s + LOG_LATE_S}s")
+        if not await within(patience_s, has_begun.wait()):
+            raise Unavailable(f"no response from {address} within {patience_s}s")
         return await fetch
 
     async def state(self, address: str) -> bytes:

@@ -25,6 +25,9 @@ STALE_MS = 2_500
 # Minimum delay between requests while no local caller is waiting. Under load, entries then arrive
 # in larger batches, which is cheaper for the voter.
 PACE_MS = 20
+# In a large cluster the delay is longer, so that all learners together stay within this rate. Each
+# request costs a voter about a millisecond.
+REQUESTS_PER_S_MAX = 500
 # Maximum number of sources tracked. The least recently used, such as former voters, are forgotten
 # first.
 REMEMBERED_MAX = 64
@@ -64,6 +67,11 @@ def rank(me: str, address: str) -> int:
     return int.from_bytes(digest)
 
 
+def pace_ms_for(node_count: int) -> int:
+    """Return the minimum delay between a learner's requests in a cluster of this size."""
+    return max(PACE_MS, 1000 * node_count // REQUESTS_PER_S_MAX)
+
+
 class Choice(msgspec.Struct, frozen=True):
     """The source to contact next, and the earliest time at which to do so."""
 
@@ -91,6 +99,7 @@ class Sources:
         *,
         is_awaited: bool = False,
         keep: str | None = None,
+        pace_ms: int = PACE_MS,
     ) -> Choice | None:
         """Return the next log source to contact, or None if no source is available.
 
@@ -112,7 +121,7 @@ class Sources:
         at_ms = min(self._free_at_ms(best.address), self._failed_at_ms + RETRY_MS)
         at_ms = max(now_ms, at_ms)
         if self._answered_at_ms is not None and not is_awaited:
-            at_ms = max(at_ms, self._answered_at_ms + PACE_MS)
+            at_ms = max(at_ms, self._answered_at_ms + pace_ms)
         return Choice(best.address, at_ms)
 
     def _key(self, source: Source) -> tuple[bool, bool, bool, int]:

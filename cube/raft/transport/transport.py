@@ -295,13 +295,17 @@ class PeerTransport:
 
     def next_wake(self) -> float:
         """Return the time at which on_tick() next has work to do, on the Raft library's clock."""
-        wakes = [link.next_wake() for link in self._links.values()]
+        wakes = [link.next_wake() for link in self._links_to_dial()]
         wakes += [inbound.hello_deadline for inbound in self._unauthenticated]
         return min([*wakes, self._accepts_again_at])
 
+    def _links_to_dial(self) -> list[Link]:
+        """Return the links that have timers. A leader may have hundreds of others."""
+        return [link for link in self._links.values() if not link.is_up]
+
     def on_tick(self, now: float) -> None:
         self._handshake_s = 0.0
-        for link in list(self._links.values()):
+        for link in self._links_to_dial():
             link.on_tick(now)
         for stranger in [s for s in self._unauthenticated if now >= s.hello_deadline]:
             stranger.close()

@@ -127,6 +127,22 @@ async def test_learner_stays_connected_to_leader_that_was_once_demoted(
     await cluster.agree()
 
 
+async def test_learner_that_polls_less_often_remembers_the_leader_for_longer(
+    cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = await cluster.found(1)
+    cluster.cut.add(1)  # The test fetches the log itself.
+    learner = await cluster.start(1, tuple(cluster.addresses.values()), joining=True)
+    monkeypatch.setattr("cube.raft.learner.LEADER_CONFIRMATION_TIMEOUT_S", 0.001)
+    await learner.take("x", await leader.feed(learner.position(), 0), stretch=3_600_000)
+    assert isinstance(learner, PySyncObjLog)
+    turns = learner.turns
+    await until(lambda: learner.turns > turns + 3)
+    assert learner.status().quorum
+    await learner.take("x", await leader.feed(learner.position(), 0))
+    await until(lambda: learner.status().leader is None)
+
+
 async def test_learner_switches_to_another_voter_when_followed_voter_has_disk_failure(
     cluster: RealCluster,
 ) -> None:

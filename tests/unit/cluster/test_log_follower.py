@@ -8,12 +8,14 @@ from typing import Any
 
 import msgspec
 import pytest
+import pytest
 
 from cube.cluster.core.following import rank
 from cube.cluster.log_follower import LEADERLESS_MS, LONG_POLL_MS, LogFollower
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import LogRequest
 from cube.ports.log import RaftRole
@@ -40,6 +42,7 @@ class World:
         self.known_addresses: list[str] = []
         self.obstacles: list[str] = []
         self.requests: list[LogRequest] = []
+        self.wants_lease = False
 
     async def begin(self) -> None:
         voters = [LogNode(self.cluster, name, NAMES) for name in NAMES]
@@ -63,6 +66,7 @@ class World:
             gossip_states=lambda: self.states,
             known_addresses=lambda: self.known_addresses,
             on_obstacle=self.obstacles.append,
+            wants_lease=lambda: self.wants_lease,
         )
 
     def answer_of(self, log: FakeLog) -> Callable[[LogRequest], Coroutine[Any, Any, bytes]]:
@@ -241,6 +245,45 @@ def test_learner_batches_log_fetches_unless_it_is_waiting_for_its_own_write(
             assert took_ms <= 20 * 15
         else:
             assert len(world.asked) - request_count <= took_ms / 15
+        await until(world.has_all)
+
+    run_with_follower(test)
+
+
+async def grow(world: World, count: int) -> None:
+    """Register nodes until the cluster has `count`, and wait until the learner has settled."""
+    await world.proposer.propose(c.RaiseLevel(LEVEL))
+    for number in range(len(NAMES), count):
+        await world.proposer.propose(c.RegisterNode(facts(f"extra{number}")))
+    await until(world.has_all)
+    await asyncio.sleep(10)
+    assert len(world.me.feed.state.nodes) == count
+
+
+@pytest.mark.parametrize(
+    ("count", "wants_lease", "wait_ms", "busy_requests_per_s"),
+    [
+        (10, False, 1_000, 50),
+        (100, False, 2_000, 5),
+        (500, False, 5_000, 1),
+        (100, True, 1_000, 50),
+    ],
+)
+def test_learners_of_a_large_cluster_poll_less_often_unless_they_need_a_lease(
+    count: int, wants_lease: bool, wait_ms: int, busy_requests_per_s: int
+) -> None:
+    async def test(world: World) -> None:
+        world.wants_lease = wants_lease
+        await grow(world, count)
+        assert world.requests[-1].wait_ms == wait_ms
+        world.requests.clear()
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        for _ in range(500):
+            await world.proposer.propose(c.Noop())
+            await asyncio.sleep(0.01)
+        rate = len(world.requests) / (loop.time() - started_s)
+        assert rate == pytest.approx(busy_requests_per_s, rel=0.4)
         await until(world.has_all)
 
     run_with_follower(test)
