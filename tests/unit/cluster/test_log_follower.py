@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-import pytest
 
 from cube.cluster.core.following import rank
 from cube.cluster.log_follower import LEADERLESS_MS, LONG_POLL_MS, LogFollower
