@@ -223,6 +223,8 @@ class GossipLoop:
             case PacketIn():
                 packet = self._open_packet(item.sender, item.data, may_greet=True)
                 if packet is not None:
+                    if packet == Gossip(packet.source):  # see _notify_of_restart
+                        self._seal.on_greeting(packet.source)
                     self._record_packet(now_ms, item.sender, packet)
                     self._run_effects(self._swim.on_packet(now_ms, item.sender, packet))
             case RequestIn():

@@ -7,6 +7,9 @@ The I/O loop persists `bounds()`. After a restart, all packets with numbers up t
 are rejected, even if they are new. The bound is set RESERVE numbers above the highest accepted
 number, so it rarely needs saving. When a sender sees that a peer has restarted, it skips RESERVE
 numbers (see PacketCounter) so that the peer accepts its next packet.
+
+A skip makes every other member save its bounds, so the first packet of an unknown peer causes none.
+If that peer has restarted and does reject packets, it says so with a greeting.
 """
 
 from __future__ import annotations
@@ -38,13 +41,14 @@ class StalePacket(BadPacket):
 class _Window:
     """One sender's sliding window. Bit i of `seen` is set if packet `top - i` was accepted."""
 
-    __slots__ = ("bound", "epoch", "seen", "top")
+    __slots__ = ("bound", "epoch", "is_restart_known", "seen", "top")
 
     def __init__(self, epoch: int, top: int, seen: int, bound: int) -> None:
         self.epoch = epoch
         self.top = top
         self.seen = seen
         self.bound = bound
+        self.is_restart_known = False
 
     def take(self, number: int) -> None:
         """Accept a packet number. Raise StalePacket if it may have been accepted before."""
@@ -70,7 +74,7 @@ class ReplayFilter:
         )
 
     def take(self, sender: str, epoch: int, number: int) -> bool:
-        """Accept a packet, and return True if its sender has started a new epoch.
+        """Accept a packet, and return True if it shows that a known sender has restarted.
 
         Raise StalePacket if the packet may be a replay. The caller must check `must_save`
         afterwards.
@@ -82,12 +86,20 @@ class ReplayFilter:
             # A bound of -1 means that no bound has been saved yet.
             self._windows[sender] = _Window(epoch, number, 1, -1)
             self._windows.move_to_end(sender)
-            return True
+            return window is not None and self.note_restart(sender)
         if epoch < window.epoch:
             raise StalePacket("a packet from before its sender's last start")
         window.take(number)
         self._windows.move_to_end(sender)
         return False
+
+    def note_restart(self, sender: str) -> bool:
+        """Record that the sender's epoch began with a restart. Return True if this is news."""
+        window = self._windows.get(sender)
+        if window is None or window.is_restart_known:
+            return False
+        window.is_restart_known = True
+        return True
 
     def must_save(self, sender: str) -> bool:
         """Return True if the highest packet number accepted from the sender exceeds the saved bound."""

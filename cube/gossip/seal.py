@@ -21,3 +21,7 @@ class Seal(Protocol):
     def open(self, data: bytes) -> bytes:
         """Return the payload of a sealed packet. Raise BadPacket for any other input."""
         ...
+
+    def on_greeting(self, sender: str) -> None:
+        """Make later packets acceptable to a member that has restarted and is rejecting them."""
+        ...

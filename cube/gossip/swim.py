@@ -223,6 +223,8 @@ class Swim:
                     self._seeds.remove(address)
                 self._attempts = 0
                 self._roster.compare(now_ms, answer.source, answer.members)
+                reached = self._reached()
+                self._seeds = [seed for seed in self._seeds if seed not in reached]
             case Ack():
                 self._roster.apply_rumours(now_ms, answer.rumours)
                 self._prober.on_ack(answer)
@@ -316,9 +318,12 @@ class Swim:
         missing = [member.address for member in self._roster.dead()] + self._seeds
         if not missing:
             return missing
-        reached = {member.address for member in self._roster.live_others()}
-        reached.add(self._roster.me.address)
+        reached = self._reached()
         return [address for address in missing if address not in reached]
+
+    def _reached(self) -> set[str]:
+        """Return the addresses of this node and of all live members."""
+        return {member.address for member in (self._roster.me, *self._roster.live_others())}
 
     def _sync_with_unknown_sender(self, now_ms: int, sender: str, source: NodeId) -> None:
         """Request a full state sync from an unknown sender.

@@ -3,7 +3,7 @@
 To the cluster, each of them looks like an idle agent. It joins with a token and gets its own
 certificate. It then gossips, sends heartbeats, fetches the log and stays connected to the leader,
 all with the agent's own code. It has no API and no drivers, sends no state digests, and does not
-sync its log. Only the first node in a process applies the log, and the others read that state.
+sync its files. Only the first node in a process applies the log, and the others read that state.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from cube.raft.settings import RaftSettings
 from cube.scheduler.liveness import heartbeat_stretch_of
 from cube.trust.adapters.gossip_seal import AesSeal
 from cube.trust.joining.record import NodeRecord
+from tests.fakes.disk import FakeDisk
 
 HOSTS_PER_NETWORK = 250
 PORTS = {"http": 7400, "raft": 7401, "gossip": 7402}  # each node has its own loopback address
@@ -124,7 +125,7 @@ class LightNode:
             cluster_id=ClusterId(record.cluster_id or ""),
             node_id=me.node_id,
             keys=base.keyring.known.gossip_keys,
-            disk=base.disk,
+            disk=FakeDisk(),  # hundreds of nodes would wait for each other's syncs
             now_ms=base.clock.now_ms(),
         )
         gossip = GossipLoop(swim, UdpDatagrams(base.advertise, PORTS["gossip"]), base.time, seal)

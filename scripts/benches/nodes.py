@@ -32,6 +32,7 @@ import psutil
 
 from tests.e2e.harness import Json, Node, TestCluster, wait_for
 
+ROOT = Path(__file__).resolve().parents[2]
 TASKS_PER_NODE = 10
 JOINING_MAX = 10  # agents that start at the same time
 FAVOURED = 7  # five voters and their first replacements
@@ -144,13 +145,13 @@ def form(run: Run, count: int, *, is_equal: bool) -> None:
 def add_light_nodes(run: Run, count: int) -> None:
     cluster = run.cluster
     environment = os.environ | cluster.environment | {"CUBE_JOIN_TOKEN": cluster.token}
-    command = [sys.executable, str(Path(__file__).with_name("_light_nodes.py"))]
+    command = [sys.executable, "-m", "scripts.benches._light_nodes"]
     command += [str(cluster.directory), cluster.nodes[0].address]
     for first in range(0, count, LIGHT_PER_PROCESS):
         run.light_count = min(count, first + LIGHT_PER_PROCESS)
         numbers = [str(first), str(run.light_count - first)]
         with (cluster.directory / "light.log").open("ab") as log:
-            process = subprocess.Popen([*command, *numbers], env=environment, stderr=log)
+            process = subprocess.Popen([*command, *numbers], cwd=ROOT, env=environment, stderr=log)
         run.light_processes.append(process)
         wait_for("the light nodes are ready", lambda: run.has_settled(0), PHASE_S)
 

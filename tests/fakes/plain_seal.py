@@ -36,5 +36,7 @@ class PlainSeal:
             raise BadPacket("checksum does not match")
         return body
 
+    def on_greeting(self, sender: str) -> None: ...
+
     def _crc(self, body: bytes) -> bytes:
         return zlib.crc32(body, zlib.crc32(self._prefix)).to_bytes(_CRC_BYTES, "big")

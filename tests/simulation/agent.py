@@ -61,6 +61,8 @@ class NoSeal:
     def open(self, data: bytes) -> bytes:
         return data
 
+    def on_greeting(self, sender: str) -> None: ...
+
 
 class NoNetworking:
     """A stub of cube.agent.network.NodeNetworking with only the parts that node removal needs."""

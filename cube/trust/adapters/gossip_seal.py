@@ -128,6 +128,11 @@ class AesSeal:
         self._check_replay(_text(sender), epoch, number)
         return plain[16:]
 
+    def on_greeting(self, sender: str) -> None:
+        # Skip only once for each restart, because replayed packets can provoke more greetings.
+        if self._replay.note_restart(sender):
+            self._numbering.skip_ahead()
+
     def _parse(self, data: bytes) -> tuple[bytes, bytes, int]:
         """Return the packet's sender, key id and nonce offset."""
         if len(data) < 6 + NONCE_BYTES + TAG_BYTES or data[0] != SEALED_VERSION:

@@ -151,9 +151,44 @@ def test_replays_are_rejected_after_the_receiver_restarts(received_count: int) -
     # The packet is new, but the receiver cannot distinguish it from a replay.
     with pytest.raises(StalePacket):
         restarted.open(a.seal(b"fresh"))
-    a.open(restarted.seal(b"hello"))  # the sender learns of the restart
+    a.open(restarted.seal(b"hello"))
+    a.on_greeting("b")  # the sender has never heard from the receiver before
     assert restarted.open(a.seal(b"fresh")) == b"fresh"
     assert_rejects(restarted, *packets)
+
+
+def test_sender_adapts_to_the_restart_of_a_known_receiver_without_a_greeting() -> None:
+    disk = FakeDisk()
+    a, b = make_seal("a"), make_seal("b", disk)
+    b.open(a.seal(b"ping"))
+    a.open(b.seal(b"ack"))
+    restarted = make_seal("b", disk)
+    a.open(restarted.seal(b"ping"))
+    assert restarted.open(a.seal(b"ack")) == b"ack"
+
+
+def test_members_that_join_cause_no_disk_writes_on_members_that_they_do_not_contact() -> None:
+    disk = FakeDisk()
+    a, b = make_seal("a"), make_seal("b", disk)
+    b.open(a.seal(b"ping"))
+    saved = dict(disk.files)
+    for number in range(10):
+        a.open(make_seal(f"new{number}").seal(b"ping"))
+        b.open(a.seal(b"ping"))
+    assert disk.files == saved
+
+
+def test_repeated_greetings_cause_no_disk_writes_on_other_members() -> None:
+    disk = FakeDisk()
+    a, b = make_seal("a"), make_seal("b", disk)
+    a.open(make_seal("c").seal(b"hello"))
+    a.on_greeting("c")
+    b.open(a.seal(b"ping"))
+    saved = dict(disk.files)
+    a.on_greeting("c")
+    a.on_greeting("unknown")
+    b.open(a.seal(b"ping"))
+    assert disk.files == saved
 
 
 def test_replay_protection_state_is_rarely_written_to_disk() -> None:

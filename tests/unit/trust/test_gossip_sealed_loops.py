@@ -115,6 +115,21 @@ async def test_restarted_gossip_member_announces_its_restart_when_it_cannot_rule
     pytest.fail("it never greeted anybody")
 
 
+async def test_member_is_heard_by_a_restarted_member_that_had_never_answered_it() -> None:
+    net = MemoryNet()
+    a, b = Member("a", net), Member("b", net)
+    await a.start()
+    await b.start()
+    b.seal.open(a.seal.seal(b"a packet that needs no answer"))
+    await b.loop.stop()
+    await b.start(a.socket.address)
+    try:
+        await until(lambda: all_alive([a, b]))
+    finally:
+        await a.loop.stop()
+        await b.loop.stop()
+
+
 async def test_members_stay_alive_during_gossip_key_rotation(members: list[Member]) -> None:
     for keys in ([KEY, NEXT_KEY], [NEXT_KEY, KEY], [NEXT_KEY]):
         for member in members:
