@@ -46,6 +46,7 @@ from tests.fakes.disk import FakeDisk
 HOSTS_PER_NETWORK = 250
 PORTS = {"http": 7400, "raft": 7401, "gossip": 7402}  # each node has its own loopback address
 RETRY_S = 1.0
+JOINING_MAX = 20  # nodes that join together share gossip packets and log requests
 
 
 class NoReplica:
@@ -178,13 +179,14 @@ class LightNode:
 
 
 async def run(directory: Path, numbers: range, join: str) -> None:
-    """Start the nodes one after another, and run them until the process is killed."""
-    feed = None
+    """Start the nodes, and run them until the process is killed."""
     async with asyncio.TaskGroup() as group:
-        for number in numbers:
-            node = LightNode(directory, number, join, feed)
-            feed = node.feed
-            await node.start(group)
+        first = LightNode(directory, numbers[0], join, None)
+        await first.start(group)
+        for start in range(1, len(numbers), JOINING_MAX):
+            batch = numbers[start : start + JOINING_MAX]
+            nodes = [LightNode(directory, number, join, first.feed) for number in batch]
+            await asyncio.gather(*(node.start(group) for node in nodes))
 
 
 def main() -> None:

@@ -1,12 +1,13 @@
 """Benchmark a large cluster of real agents with TLS, all on this machine.
 
-The agents form a cluster, rest, and run ten process tasks each. Then a tenth of them are killed at
-once, the leader among them, and the others replace their tasks. Each agent needs about 120 MB with
+The agents form a cluster, rest, and run ten process tasks each. Then the leader and a tenth of the
+agents are killed at once, and the others replace their tasks. Each agent needs about 120 MB with
 its tasks. With few cores, every phase except the idle one overloads the machine, so the times say
 little about separate hosts. Two cores are enough for 30 agents, but not for 100.
 The counts show whether overload makes the cluster unstable.
 
-With --light, lightweight nodes (see _light_nodes.py) join the agents, and the cluster only rests.
+With --light, lightweight nodes (see _light_nodes.py) join the agents, and no tasks are run. Use
+at least seven agents, so that only agents become voters.
 
 Linux shares the cores equally, which would leave the leader a fiftieth of a core. Unless --equal is
 given, all agents but the first few, which become the voters, therefore run at a lower priority.
@@ -190,11 +191,11 @@ def start_tasks(run: Run, count: int) -> None:
 
 
 def kill_a_tenth(run: Run, tasks: int) -> None:
-    """Kill the leader and enough learners, and wait until their tasks run elsewhere."""
+    """Kill the leader and a tenth of the agents, and wait until their tasks run elsewhere."""
     nodes = run.cluster.nodes
     voters = {voter["name"] for voter in run.get("/v1/raft")["voters"]}
     learners = [node for node in reversed(nodes) if node.name not in voters]
-    for node in [run.leader(), *learners][: max(1, len(nodes) // 10)]:
+    for node in [run.leader(), *learners][: 1 + len(nodes) // 10]:
         run.killed.add(node.name)
         node.kill()
     wait_for("every task runs again", lambda: run.has_settled(tasks), PHASE_S)
@@ -202,18 +203,19 @@ def kill_a_tenth(run: Run, tasks: int) -> None:
 
 def run_phases(run: Run, options: argparse.Namespace) -> None:
     count, seconds = options.nodes, options.seconds
-    tasks = TASKS_PER_NODE * count
+    tasks = 0 if options.light else TASKS_PER_NODE * count
     with run.phase("form"):
         form(run, count, is_equal=options.equal)
         add_light_nodes(run, options.light)
     with run.phase("idle") as result:
         time.sleep(SETTLE_S)
         result |= cpu_and_memory(run, seconds)
-    if options.idle_only or options.light:
+    if options.idle_only:
         return
-    with run.phase("start_tasks") as result:
-        result["tasks"] = tasks
-        start_tasks(run, tasks)
+    if tasks:
+        with run.phase("start_tasks") as result:
+            result["tasks"] = tasks
+            start_tasks(run, tasks)
     with run.phase("kill") as result:
         kill_a_tenth(run, tasks)
         result["killed"] = len(run.killed)
