@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+import immutables
+
 from cube.cluster.backups import failed_backups
 from cube.cluster.core.clocks import wrong_clocks
 from cube.cluster.core.voter_selection import ONE_VOTER
@@ -21,9 +23,9 @@ from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
-from cube.model.cluster import ClusterState, Node
+from cube.model.cluster import ClusterSettings, ClusterState, Node
 from cube.model.commands import Body
-from cube.model.derived import Derived
+from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.path_faults import path_warnings
@@ -123,6 +125,12 @@ def _rotation_warning(state: ClusterState) -> str:
     return f"the cluster's CA is being replaced{waits}; cube cluster rotate-ca shows the progress"
 
 
+def _network_warnings(nodes: immutables.Map[NodeId, Node], settings: ClusterSettings) -> list[str]:
+    """Return the warnings about the tasks' network, which depend on no other part of the state."""
+    state = ClusterState(nodes=nodes, settings=settings)
+    return without_egress(state) or path_warnings(state)
+
+
 def _versions_of(nodes: Mapping[NodeId, Node]) -> str:
     return versions((node.name, node.facts.version) for node in nodes.values())
 
@@ -168,6 +176,7 @@ class ClusterView:
         self._replicas = Derived(replica_warnings)
         self._lost_volumes = Derived(lost_volume_warnings)
         self._versions = Derived(_versions_of)
+        self._network_warnings = once_per_change(_network_warnings)
         # allows only one dry run at a time, because each uses a whole CPU core
         self._planning_lock = asyncio.Lock()
 
@@ -273,7 +282,7 @@ class ClusterView:
             Topic.STANDBYS: standby_warnings(state, now_ms),
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.DRIVERS: silent_drivers(state),
-            Topic.NETWORK: without_egress(state) or path_warnings(state),
+            Topic.NETWORK: self._network_warnings(state.nodes, state.settings),
             Topic.PORTS: unbound_warnings(state),
             Topic.CA_ROTATION: [_rotation_warning(state)],
             Topic.CLOCKS: [clocks],

@@ -202,11 +202,12 @@ class Liveness:
             self._expect(nodes, mono_ms)
         changes: list[tuple[NodeId, NodeStatus, str]] = []
         heard_ms, gap_ms = self._last_ms.get, self._gap_ms
+        ready, alive = NodeStatus.READY, GossipStatus.ALIVE  # looking up an enum member is slow
         for node_id, node in nodes.items():
             if (  # fast path for healthy nodes, which `_evaluate` would leave unchanged
-                node.status is NodeStatus.READY
+                node.status is ready
                 and not node.is_braked
-                and gossip.get(node_id) is GossipStatus.ALIVE
+                and gossip.get(node_id) is alive
                 and mono_ms - heard_ms(node_id, -gap_ms - 1) <= gap_ms
             ):
                 continue
@@ -290,7 +291,9 @@ class Liveness:
             and nodes[node_id].status is not NodeStatus.READY
         }
         down = [change for change in changes if change[1] is NodeStatus.DOWN]
-        registered = sum(node.status is not NodeStatus.LEFT for node in nodes.values())
+        registered = (
+            sum(node.status is not NodeStatus.LEFT for node in nodes.values()) if down else 0
+        )
         recent = set(self._downed_ms) | {node_id for node_id, _, _ in down}
         brake: str | None = None
         if down and len(recent) >= BRAKE_NODES_MIN and len(recent) * 2 > registered:

@@ -7,7 +7,7 @@ indexes. A discarded draft has no effect.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -87,6 +87,10 @@ class Draft:
 
     def node_count(self) -> int:
         return len(self._nodes)
+
+    def unordered_nodes(self) -> Iterable[Node]:
+        """Return all nodes in an order that may differ between replicas."""
+        return self._nodes.values()
 
     def every_node(self) -> list[Node]:
         """Return all nodes, sorted by id."""

@@ -187,6 +187,7 @@ class Child:
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT
         )
+        self.pid = self._process.pid
         self._asking = asyncio.Lock()
 
     async def line(self) -> str:
@@ -397,9 +398,11 @@ async def measure(
     try:
         if during:
             await followers[-1].ask("work")
+        cpu_before_s = cpu_s(followers)
         started = time.monotonic()
         background.append(asyncio.create_task(leader.loop.run()))
         placed = await until(lambda: len(feed.state.tasks) >= tasks)
+        cpu_after_s = cpu_s(followers)
         watched, rss = watch.take(), psutil.Process().memory_info().rss
         if not during:
             for follower in followers:
@@ -423,6 +426,9 @@ async def measure(
         "tasks": tasks,
         "jobs": len(counts),
         "planned_and_committed_s": round(placed - started, 2),
+        "while_placing_cpu_s": {
+            name: round(cpu_after_s[name] - cpu_before_s[name], 1) for name in cpu_after_s
+        },
         "tasks_per_s": round(tasks / (placed - started)),
     }
     if not during:
@@ -442,6 +448,12 @@ async def measure(
         "while_placing_ms": watched,
         "while_reporting_ms": watch.take(),
     }
+
+
+def cpu_s(followers: Sequence[Child]) -> dict[str, float]:
+    """Return the CPU time used so far, which depends less on other load than the elapsed time."""
+    of_followers = [sum(psutil.Process(one.pid).cpu_times()[:2]) for one in followers]
+    return {"leader": time.process_time(), "follower": statistics.mean(of_followers)}
 
 
 def rolling_out(feed: StateFeed) -> bool:

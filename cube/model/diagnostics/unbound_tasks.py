@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState
+from collections.abc import Mapping
+
+from cube.model.cluster import ClusterState, Node
+from cube.model.derived import once_per_object
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.units import listed
 
@@ -11,11 +15,7 @@ NAMED_MAX = 5  # maximum number of jobs named in one warning
 
 def unbound_warnings(state: ClusterState) -> list[str]:
     """Return `cube status` warnings that name the jobs whose containers can be impersonated."""
-    tasks = (
-        state.tasks.get(task_id)
-        for node in state.nodes.values()
-        for task_id in node.facts.mesh.unbound
-    )
+    tasks = (state.tasks.get(task_id) for task_id in _unbound_ids(state.nodes))
     job_ids = {task.job_id for task in tasks if task is not None and not task.ended}
     jobs = [state.jobs[job_id] for job_id in job_ids if job_id in state.jobs]
     # Restarting a batch job would repeat its work, and a cron job cannot be restarted.
@@ -28,6 +28,11 @@ def unbound_warnings(state: ClusterState) -> list[str]:
     if finite:
         found.append(f"{_risk(finite)} until they finish")
     return found
+
+
+@once_per_object
+def _unbound_ids(nodes: Mapping[NodeId, Node]) -> list[TaskId]:
+    return [task_id for node in nodes.values() for task_id in node.facts.mesh.unbound]
 
 
 def _risk(jobs: list[str]) -> str:

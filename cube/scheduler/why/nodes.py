@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.derived import once_per_object
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.ids import NodeId
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.restarts import restarting
@@ -16,9 +18,10 @@ from cube.scheduler.why.group import GroupView, task_count
 NAMED_MAX = 3  # maximum number of nodes that `cube status` lists by name
 
 
-def _restarting_nodes(state: ClusterState) -> list[Node]:
+@once_per_object
+def _restarting_nodes(nodes: Mapping[NodeId, Node]) -> list[Node]:
     """Return the nodes that are in a planned restart, sorted by name."""
-    found = [node for node in state.nodes.values() if node.restarting_until_ms]
+    found = [node for node in nodes.values() if node.restarting_until_ms]
     return sorted(found, key=lambda node: node.name)
 
 
@@ -26,13 +29,13 @@ def restarts(state: ClusterState, now_ms: int) -> list[str]:
     """Return a status line for each node that is in a planned restart."""
     return [
         f"{node.name} is {restarting(node.restarting_until_ms, now_ms)}"
-        for node in _restarting_nodes(state)
+        for node in _restarting_nodes(state.nodes)
     ]
 
 
 def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
     """Report slots whose tasks are unmonitored while their node's agent restarts."""
-    for node in _restarting_nodes(view.state):
+    for node in _restarting_nodes(view.state.nodes):
         tasks = [task for task in view.live() if task.node_id == node.id]
         if tasks:
             description = restarting(node.restarting_until_ms, view.now_ms)
@@ -44,21 +47,27 @@ def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
             )
 
 
+@once_per_object
+def _unhealthy_drivers(nodes: Mapping[NodeId, Node]) -> list[tuple[Node, DriverInfo]]:
+    return [
+        (node, info)
+        for node in nodes.values()
+        if node.status is NodeStatus.READY  # other nodes are already reported elsewhere
+        for info in node.facts.drivers.values()
+        if not info.healthy and info.attributes.get(DISK_FACT) != DISK_SHORT
+    ]
+
+
 def _unresponsive_drivers(state: ClusterState) -> Iterator[tuple[Node, DriverInfo, list[Task]]]:
     """Yield each unresponsive driver with its node and the tasks that it last reported as running."""
-    for node in state.nodes.values():
-        if node.status is not NodeStatus.READY:
-            continue  # a node that is not ready is already reported elsewhere
-        for info in node.facts.drivers.values():
-            if info.healthy or info.attributes.get(DISK_FACT) == DISK_SHORT:
-                continue
-            tasks = [
-                task
-                for task in state.tasks_of_node(node.id)
-                if task.driver == info.name and task.state is TaskState.RUNNING
-            ]
-            if tasks:
-                yield node, info, tasks
+    for node, info in _unhealthy_drivers(state.nodes):
+        tasks = [
+            task
+            for task in state.tasks_of_node(node.id)
+            if task.driver == info.name and task.state is TaskState.RUNNING
+        ]
+        if tasks:
+            yield node, info, tasks
 
 
 def silent_drivers(state: ClusterState) -> list[str]:

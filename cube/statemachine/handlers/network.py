@@ -34,7 +34,7 @@ def node_number(draft: Draft) -> int:
     """
     if not draft.settings.network.enabled:
         return 0
-    taken = {node.number for node in draft.every_node()}
+    taken = {node.number for node in draft.unordered_nodes()}
     highest = max(taken, default=0)
     if highest < NODE_NUMBER_MAX:
         return highest + 1

@@ -91,10 +91,10 @@ def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:
     Only nodes that have changed address are checked, because duplicates cannot arise otherwise.
     """
     return any(
-        node.id != facts.id
+        (node.facts.raft_name or facts.raft_name)
+        and node.id != facts.id
         and node.facts.member == facts.member
-        and bool(node.facts.raft_name or facts.raft_name)
-        for node in draft.every_node()
+        for node in draft.unordered_nodes()
     )
 
 

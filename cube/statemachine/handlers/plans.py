@@ -216,6 +216,7 @@ class _GroupPlacer:
         node = draft.node(node_id)
         if node is None:
             return "not_found"
+        node_id = node.id  # saves memory, because all of the node's tasks then share one string
         reserved = draft.reserved(node_id)
         refusal = _node_refusal(node, reserved, group.resources)
         if refusal is not None:
