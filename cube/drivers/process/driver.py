@@ -111,6 +111,7 @@ class ProcessDriver:
         self._on_change: Callable[[Observation], None] = lambda _: None
         self._fork_server = ForkServer()
         self._watches: dict[Identity, ProcessWatch] = {}
+        self._memory_limits: dict[Identity, int] = {}  # cached for watched attempts
         self._sessions: dict[Identity, set[ProcessSession]] = {}
         self._settling: set[asyncio.Task[None]] = set()
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
@@ -179,6 +180,7 @@ class ProcessDriver:
         for watch in self._watches.values():
             watch.close()
         self._watches.clear()
+        self._memory_limits.clear()
         tasks = [*self._settling, *self._watcher_tasks]
         for task in tasks:
             task.cancel()
@@ -342,6 +344,7 @@ class ProcessDriver:
 
     def _on_end(self, identity: Identity) -> None:
         self._watches.pop(identity, None)
+        self._memory_limits.pop(identity, None)
         if not self._watches:
             self._fork_server.stop_if_idle()
         self._end_sessions(identity)
@@ -423,8 +426,8 @@ class ProcessDriver:
             return await self._end(identity)
         watch.resume()
         if timeout_ms > 0 and known.run is not None and number != signal.SIGKILL:
-            run = known.run
-            await asyncio.to_thread(signal_session, run.pid, run.start_time, number)
+            run, groups = known.run, self.cgroup_directories(*identity)
+            await asyncio.to_thread(signal_session, run.pid, run.start_time, number, groups)
             await watch.within(timeout_ms)
         if not watch.over.is_set():
             await self._kill(identity, watch)
@@ -523,8 +526,13 @@ class ProcessDriver:
     @host_errors
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
         identity = (task_id, attempt)
-        limit_bytes = first(await self._order_of(identity), "memory_limit_bytes")
-        return await asyncio.to_thread(self._attempts.usage, identity, int(limit_bytes or "0"))
+        limit_bytes = self._memory_limits.get(identity)
+        if limit_bytes is None:
+            order = await self._order_of(identity)
+            limit_bytes = self._memory_limits[identity] = int(
+                first(order, "memory_limit_bytes") or 0
+            )
+        return await asyncio.to_thread(self._attempts.usage, identity, limit_bytes)
 
     @host_errors
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:

@@ -8,9 +8,16 @@ import errno
 import os
 import select
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from cube.drivers.process.host import all_stats, is_dead, marked_pids, start_time, stat_of
+from cube.drivers.process.host import (
+    all_stats,
+    cgroup_pids,
+    is_dead,
+    marked_pids,
+    start_time,
+    stat_of,
+)
 from cube.host.descriptors import is_resource_exhaustion
 from cube.model.ids import TaskId
 
@@ -77,17 +84,21 @@ def send_signal(pid: int, started: int, number: int) -> bool:
     return True
 
 
-def signal_session(pid: int, started: int, number: int, *, wake: bool = True) -> None:
+def signal_session(
+    pid: int, started: int, number: int, cgroups: Sequence[str] = (), *, wake: bool = True
+) -> None:
     """Signal every process group in the session that this process leads.
 
-    If `wake` is true, SIGCONT is sent as well, so that stopped processes can handle the signal.
+    The session's members are looked for in `cgroups`, or else among all processes on the host. If
+    `wake` is true, SIGCONT is sent as well, so that stopped processes can handle the signal.
     """
     if not is_process(pid, started):
         return
     groups = {pid}
-    for member, (_, _, session, _) in all_stats().items():
-        if session == pid:
-            with contextlib.suppress(ProcessLookupError):
+    candidates = cgroup_pids(list(cgroups))
+    for member in candidates if pid in candidates else all_stats():
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getsid(member) == pid:
                 groups.add(os.getpgid(member))
     for signal_number in (number, signal.SIGCONT) if wake else (number,):
         for group in groups:
