@@ -31,8 +31,6 @@ STRETCH_MAX = 5
 POLL_INTERVAL_S = 0.25
 # A voter that has a leader waits this many intervals, unless the log reports a change.
 VOTER_INTERVALS = 20
-# A pause between requests is slept in steps, so that it can end when a local caller awaits an entry.
-STEPS_PER_PACE = 4
 # A voter that has had no leader for this long may have been removed from the cluster without being
 # notified.
 LEADERLESS_MS = 2_000
@@ -182,15 +180,44 @@ class LogFollower:
         return self._cached_candidates
 
     async def _pause(self, until_ms: int) -> None:
-        """Sleep for one short interval, but not past `until_ms`.
+        """Sleep until `until_ms`, or until there may be a reason to choose a source again."""
+        pause_s = min((until_ms - self._clock.monotonic_ms()) / 1000, POLL_INTERVAL_S)
+        if self._log.is_awaited():
+            await asyncio.sleep(pause_s)
+        else:
+            await within(pause_s, self._log.until_awaited())
 
-        Short sleeps let the loop react when a caller starts waiting for an entry or the source
-        nodes change.
+    async def _poll(self, address: str, position: LogPosition) -> bytes:
+        """Return a source's answer. May raise Unavailable or Redirected.
+
+        A stretched poll would hide a dead source for longer than a write may take. It is therefore
+        replaced by a short poll if it leaves a local caller waiting.
         """
-        left_s = (until_ms - self._clock.monotonic_ms()) / 1000
-        step_s = self._pace_ms() / STEPS_PER_PACE / 1000
-        is_near = left_s < POLL_INTERVAL_S + step_s * STEPS_PER_PACE
-        await asyncio.sleep(min(left_s, step_s if is_near else POLL_INTERVAL_S))
+
+        async def ask(stretch: int) -> bytes:
+            request = LogRequest(
+                node_id=self._node_id,
+                was_member=self._node_id in self._feed.state.nodes,
+                position=position,
+                wait_ms=stretch * LONG_POLL_MS,
+            )
+            return await self._remote.log(address, request)
+
+        async def lose_patience() -> None:
+            await self._log.until_awaited()
+            await asyncio.sleep(LONG_POLL_MS / 1000)
+
+        if self._stretch > 1 and not self._log.is_awaited():
+            poll = asyncio.create_task(ask(self._stretch))
+            patience = asyncio.create_task(lose_patience())
+            try:
+                await asyncio.wait((poll, patience), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                patience.cancel()
+                is_abandoned = poll.cancel()
+            if not is_abandoned:
+                return poll.result()
+        return await ask(1)
 
     async def _fetch_from(self, address: str) -> None:
         position = self._log.position()
@@ -201,15 +228,9 @@ class LogFollower:
             and next_position.index == position.index
         ):
             position = next_position
-        request = LogRequest(
-            node_id=self._node_id,
-            was_member=self._node_id in self._feed.state.nodes,
-            position=position,
-            wait_ms=self._stretch * LONG_POLL_MS,
-        )
         self._has_more = False
         try:
-            answer = await self._remote.log(address, request)
+            answer = await self._poll(address, position)
             self._stretch = self._next_stretch()
             taken = await self._log.take(address, answer, self._stretch)
         except Redirected as redirect:

@@ -41,7 +41,7 @@ class StalePacket(BadPacket):
 class _Window:
     """One sender's sliding window. Bit i of `seen` is set if packet `top - i` was accepted."""
 
-    __slots__ = ("bound", "epoch", "is_restart_known", "seen", "top")
+    __slots__ = ("bound", "epoch", "is_restart_known", "is_used", "seen", "top")
 
     def __init__(self, epoch: int, top: int, seen: int, bound: int) -> None:
         self.epoch = epoch
@@ -49,6 +49,7 @@ class _Window:
         self.seen = seen
         self.bound = bound
         self.is_restart_known = False
+        self.is_used = bound < 0  # True once a packet has been accepted in this run
 
     def take(self, number: int) -> None:
         """Accept a packet number. Raise StalePacket if it may have been accepted before."""
@@ -90,6 +91,7 @@ class ReplayFilter:
         if epoch < window.epoch:
             raise StalePacket("a packet from before its sender's last start")
         window.take(number)
+        window.is_used = True
         self._windows.move_to_end(sender)
         return False
 
@@ -113,7 +115,9 @@ class ReplayFilter:
         caller must save the bounds before handling the packet.
         """
         for window in self._windows.values():
-            window.bound = min(window.top + RESERVE, NUMBER_MAX)
+            # A restored bound must not grow with each restart, because its sender skips only once.
+            if window.is_used:
+                window.bound = min(window.top + RESERVE, NUMBER_MAX)
         return {sender: (w.epoch, w.bound) for sender, w in self._windows.items()}
 
     def __len__(self) -> int:

@@ -198,6 +198,10 @@ class Log(Protocol):
         """Return True if a local caller is waiting for an entry to be applied. This is cheap."""
         ...
 
+    async def until_awaited(self) -> None:
+        """Wait until is_awaited() is True."""
+        ...
+
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         """Return the next committed entries for another member, up to FEED_BYTES_MAX bytes.
 
@@ -255,9 +259,9 @@ ENTRY_BYTES_MAX = 1 << 20  # 1 MiB, the size of one batch of entries (see cube/r
 # The number of learners that a cluster is designed for. Each learner keeps two idle connections to
 # the leader.
 LEARNERS_MAX = 500
-# The maximum number of members that may wait for new entries in this member's feed() at once. A single
-# voter may have to serve all learners, and the voters that have lost contact with the leader.
-FOLLOWERS_MAX = LEARNERS_MAX + 8
+# The maximum number of members that may wait for new entries in this member's feed() at once. Any
+# additional members must use another voter. Two voters can serve all learners.
+FOLLOWERS_MAX = 256
 # The maximum size of a feed() response. It leaves room for a batch, or a single entry of any size,
 # plus metadata.
 FEED_BYTES_MAX = 8 << 20

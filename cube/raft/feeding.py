@@ -34,7 +34,7 @@ from cube.raft.library import Entry
 from cube.raft.storage.snapshots import SnapshotPieces
 
 # Limits per response. They are large enough for a learner to catch up in a few rounds, and small
-# enough that a hundred slow readers fit in memory.
+# enough that FOLLOWERS_MAX slow readers fit in memory.
 ANSWER_ENTRIES_MAX = 5_000
 ANSWER_ENTRY_BYTES_MAX = 1 << 20
 # Maximum wait before responding, so that the requester can tell that this member is alive.

@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from cube.asyncutil.counter import WaitableCounter
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import (
     ENTRY_BYTES_MAX,
@@ -175,7 +176,7 @@ class PySyncObjLog:
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._pending: set[_Pending] = set()
         # number of callers waiting for their entry to be committed and applied
-        self._committing = 0
+        self._committing = WaitableCounter()
         self._barrier_next: asyncio.Task[int | None] | None = None
         self._barrier_current: asyncio.Task[int | None] | None = None
 
@@ -247,7 +248,10 @@ class PySyncObjLog:
         return self._thread.position
 
     def is_awaited(self) -> bool:
-        return self._committing > 0
+        return bool(self._committing)
+
+    async def until_awaited(self) -> None:
+        await self._committing.until_positive()
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         self._running_node()
@@ -329,12 +333,12 @@ class PySyncObjLog:
             "it was still waiting at its deadline",
             "no outcome before the deadline",
         )
-        self._committing += 1
+        self._committing.increment()
         try:
             committed = await pending.future
         finally:
             deadline.cancel()
-            self._committing -= 1
+            self._committing.decrement()
             self._pending.discard(pending)
         assert isinstance(committed, Committed)
         return committed

@@ -16,6 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.asyncutil.counter import WaitableCounter
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import (
     ENTRY_BYTES_MAX,
@@ -145,7 +146,7 @@ class FakeLog:
         self._watched: tuple[object, ...] = ()
         # If this member is a learner, this is the leader reported by the node that it follows.
         self.reported_leader: str | None = None
-        self._waiting = 0
+        self._waiting = WaitableCounter()
 
     # -- Log interface -----------------------------------------------------------------------------
 
@@ -218,7 +219,10 @@ class FakeLog:
         return LogPosition(self._applied_index, term)
 
     def is_awaited(self) -> bool:
-        return self._waiting > 0
+        return bool(self._waiting)
+
+    async def until_awaited(self) -> None:
+        await self._waiting.until_positive()
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         cluster = self.cluster
@@ -334,14 +338,14 @@ class FakeLog:
         The wait is needed because learners lag behind the leader.
         """
         await asyncio.sleep(0)
-        self._waiting += 1
+        self._waiting.increment()
         for _ in range(timeout_ms // FEED_POLL_INTERVAL_MS):
             if self._applied_index >= index or self.cluster.running.get(self.address) is not self:
                 break
             if self.address in self.cluster.voters:
                 break
             await asyncio.sleep(FEED_POLL_INTERVAL_MS / 1000)
-        self._waiting -= 1
+        self._waiting.decrement()
 
     async def _expect_leader(self, timeout_ms: int) -> None:
         await asyncio.sleep(0)

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 
 import msgspec
 
+from cube.asyncutil.counter import WaitableCounter
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import (
     ENTRY_BYTES_MAX,
@@ -76,7 +77,7 @@ class RaftLog:
         self._watched: tuple[object, ...] = ()
         self._basis: tuple[object, ...] = ()  # the inputs from which `_status` was computed
         self._changed = asyncio.Event()
-        self._waiting = 0
+        self._waiting = WaitableCounter()
         # maps the index of each recent entry to its (term, result)
         self._results: dict[int, tuple[int, object]] = {}
         # Maps each pending request to the leader that it was sent to.
@@ -170,7 +171,10 @@ class RaftLog:
         return tuple(found)
 
     def is_awaited(self) -> bool:
-        return self._waiting > 0
+        return bool(self._waiting)
+
+    async def until_awaited(self) -> None:
+        await self._waiting.until_positive()
 
     def _on_change(self) -> None:
         news, self._changed = self._changed, asyncio.Event()
@@ -221,7 +225,7 @@ class RaftLog:
         self, index: int, deadline_s: float, failure: type[Unavailable | OutcomeUnknown]
     ) -> None:
         """Wait until entry `index` is applied locally, or raise `failure` at the deadline."""
-        self._waiting += 1
+        self._waiting.increment()
         try:
             async with asyncio.timeout_at(deadline_s):
                 while self.member.applied < index and self._is_running:
@@ -229,7 +233,7 @@ class RaftLog:
         except TimeoutError:
             raise failure(f"entry {index} did not come in time") from None
         finally:
-            self._waiting -= 1
+            self._waiting.decrement()
         if self.member.applied < index:
             raise failure("the log was stopped")
 
@@ -268,14 +272,14 @@ class RaftLog:
         else:
             send = self._wire.forward if request_kind == "append" else self._wire.send
             send(me, leader, lambda member: serve(member, request_kind, data, reply))
-        self._waiting += 1
+        self._waiting.increment()
         try:
             async with asyncio.timeout_at(deadline_s):
                 index, term = await answer
         except TimeoutError:
             raise OutcomeUnknown("no answer from the leader in time") from None
         finally:
-            self._waiting -= 1
+            self._waiting.decrement()
             del self._requests[answer]
         if index == 0:
             raise Unavailable("it does not lead")

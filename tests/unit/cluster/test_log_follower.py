@@ -286,3 +286,34 @@ def test_learners_of_a_large_cluster_poll_less_often_unless_they_need_a_lease(
         await until(world.has_all)
 
     run_with_follower(test)
+
+
+def test_learner_of_a_large_cluster_ends_its_pause_for_its_own_write() -> None:
+    async def test(world: World) -> None:
+        await grow(world, 500)
+        await world.proposer.propose(c.Noop())
+        await until(world.has_all)  # the learner now pauses for a second
+        start_ms = VirtualClock().monotonic_ms()
+        await world.me.do(c.Noop())
+        assert VirtualClock().monotonic_ms() - start_ms <= 50
+
+    run_with_follower(test)
+
+
+def test_write_through_a_learner_of_a_large_cluster_survives_the_silence_of_its_source() -> None:
+    async def test(world: World) -> None:
+        await grow(world, 500)
+        source = world.follower.source
+        assert source is not None
+        is_asked = asyncio.Event()
+
+        async def stay_silent(request: LogRequest) -> bytes:
+            is_asked.set()
+            await asyncio.sleep(2 * request.wait_ms / 1000)
+            raise Unavailable("no response")
+
+        world.remote.logs[source] = stay_silent
+        await is_asked.wait()
+        await world.me.do(c.Noop())
+
+    run_with_follower(test)

@@ -167,6 +167,18 @@ def test_sender_adapts_to_the_restart_of_a_known_receiver_without_a_greeting() -
     assert restarted.open(a.seal(b"ack")) == b"ack"
 
 
+def test_sender_is_heard_after_restarts_of_the_receiver_that_it_has_missed() -> None:
+    disk = FakeDisk()
+    a, b = make_seal("a"), make_seal("b", disk)
+    b.open(a.seal(b"ping"))
+    a.open(b.seal(b"ack"))
+    for number in range(3):
+        b = make_seal("b", disk)
+        b.open(make_seal(f"other{number}").seal(b"makes b save its bounds"))
+    a.open(b.seal(b"ping"))
+    assert b.open(a.seal(b"ack")) == b"ack"
+
+
 def test_members_that_join_cause_no_disk_writes_on_members_that_they_do_not_contact() -> None:
     disk = FakeDisk()
     a, b = make_seal("a"), make_seal("b", disk)
