@@ -18,12 +18,10 @@ RULES = ("ip", "-json", "-N", "-4", "rule", "show")
 def parse_state(names: Names, links: str, routes: str, rules: str) -> HostState:
     """Return this node's links, routes and rules, selected by link name and table number."""
     own_names = {names.gateway, names.parent, names.tunnel, names.inbound}
+    own_links = [entry for entry in _items(links) if entry.get("ifname") in own_names]
     return HostState(
-        links={
-            entry["ifname"]: _kind(entry)
-            for entry in _items(links)
-            if entry.get("ifname") in own_names
-        },
+        links={entry["ifname"]: _kind(entry) for entry in own_links},
+        macs={entry["ifname"]: entry["address"] for entry in own_links if "address" in entry},
         routes=frozenset(
             (_table(entry), entry["dst"]) for entry in _items(routes) if _is_own_table(names, entry)
         ),

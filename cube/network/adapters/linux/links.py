@@ -22,12 +22,14 @@ class HostState:
     """The links, routes and rules that currently exist for a node.
 
     `links` maps each name to its kind, including the port of a VXLAN. `routes` holds (table,
-    destination) pairs. `rules` uses the format of `_rules`.
+    destination) pairs. `rules` uses the format of `_rules`. `macs` maps link names to their MAC
+    addresses.
     """
 
     links: Mapping[str, str] = field(default_factory=dict)
     routes: frozenset[tuple[int, str]] = frozenset()
     rules: frozenset[str] = frozenset()
+    macs: Mapping[str, str] = field(default_factory=dict)
 
 
 def remote(wanted: NodeNetwork) -> tuple[Peer, ...]:
@@ -53,10 +55,14 @@ def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> st
 
     Other existing interfaces are kept, because containers are attached to them. The WireGuard
     interface is created separately, in tunnel.py.
+
+    Each interface is created with its MAC address. Otherwise udev assigns one a moment later, which
+    can overwrite Cube's, and makes the kernel drop the interface's permanent neighbours.
     """
     gate, lines = gateway(wanted.range, wanted.number), []
     if names.gateway not in current.links:
-        lines.append(f"link add {names.gateway} type veth peer name {names.parent}")
+        peer = f"peer name {names.parent} address {mac(wanted.number, 2)}"
+        lines.append(f"link add {names.gateway} address {mac(wanted.number, 1)} type veth {peer}")
     valid_kinds = kinds(wanted, port)
     exists = {}
     for role, name in (("inbound", names.inbound), ("tunnel", names.tunnel)):
@@ -64,14 +70,11 @@ def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> st
         if name in current.links and not exists[role]:
             lines.append(f"link del {name}")
     if remote(wanted) and wanted.transport is Transport.PLAIN and not exists["tunnel"]:
-        lines.append(
-            f"link add {names.tunnel} type vxlan id {wanted.number} dstport {port} nolearning"
-        )
-        lines.append(f"link set {names.tunnel} address {mac(wanted.number)}")
+        vxlan = f"type vxlan id {wanted.number} dstport {port} nolearning"
+        lines.append(f"link add {names.tunnel} address {mac(wanted.number)} {vxlan}")
     if remote(wanted) and not exists["inbound"]:
         vxlan = f"type vxlan id {wanted.number} dstport {INBOUND_PORT} local {gate} nolearning"
-        lines.append(f"link add {names.inbound} {vxlan}")
-        lines.append(f"link set {names.inbound} address {mac(wanted.number)}")
+        lines.append(f"link add {names.inbound} address {mac(wanted.number)} {vxlan}")
     return _text(lines)
 
 
@@ -84,6 +87,12 @@ def connect(wanted: NodeNetwork, names: Names, current: HostState) -> str:
         f"addr replace {gate}/24 dev {names.gateway}",
     ]
     if remote(wanted):
+        # Setting a MAC address drops the neighbours, so do it first, and only if it is wrong.
+        own = mac(wanted.number)
+        is_plain = wanted.transport is Transport.PLAIN
+        vxlans = (names.inbound, names.tunnel) if is_plain else (names.inbound,)
+        wrong = [name for name in vxlans if current.macs.get(name, own) != own]
+        lines += [f"link set {name} address {own}" for name in wrong]
         # Tunnels need an address, or a strict rp_filter rejects all their incoming packets.
         lines += [
             f"link set {names.tunnel} mtu {wanted.mtu} up",

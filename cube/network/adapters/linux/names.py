@@ -66,6 +66,6 @@ class Names:
         return Names(self.interface, number)
 
 
-def mac(number: int) -> str:
-    """Return the MAC address of a node's end of the VXLAN tunnels."""
-    return f"02:00:00:00:{number >> 8:02x}:{number & 255:02x}"
+def mac(number: int, link: int = 0) -> str:
+    """Return the MAC address of a node's end of the VXLAN tunnels, or of another `link`."""
+    return f"02:00:00:{link:02x}:{number >> 8:02x}:{number & 255:02x}"

@@ -121,6 +121,26 @@ def test_network_setup_deletes_only_stale_routes_and_ip_rules_that_cube_created(
     ]
 
 
+def test_interfaces_get_their_mac_addresses_when_they_are_created() -> None:
+    """udev replaces an address that the kernel chose, and may overwrite one that is set later."""
+    script = links.make(plan(FAR, transport=Transport.PLAIN), NAMES, HostState(), 7703)
+    found = dict(re.findall(r"(?:link add|peer name) (\w+) address (\S+)", script))
+    assert sorted(found) == ["cube1", "cube1i", "cube1p", "cube1w"]
+    assert found["cube1i"] == found["cube1w"] == "02:00:00:00:00:01"
+    assert found["cube1"] != found["cube1p"]
+
+
+def test_mac_address_of_a_tunnel_is_set_again_only_if_it_is_wrong() -> None:
+    existing = [
+        {"ifname": "cube1i", "address": "2a:af:1e:71:f1:6b"},
+        {"ifname": "cube1w", "address": "02:00:00:00:00:01"},
+    ]
+    current = parse_state(NAMES, json.dumps(existing), "[]", "[]")
+    script = links.connect(plan(FAR, transport=Transport.PLAIN), NAMES, current)
+    assert re.findall(r"link set (\w+) address (\S+)", script) == [("cube1i", "02:00:00:00:00:01")]
+    assert script.index(" address ") < script.index("neigh replace")
+
+
 def test_wireguard_endpoint_is_written_only_when_the_peer_address_changes() -> None:
     """WireGuard follows a roaming peer, so rewriting the old address would disconnect it."""
     wanted = plan(FAR, NEAR)
