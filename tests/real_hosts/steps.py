@@ -202,8 +202,11 @@ def firewalld(lab: Lab) -> str:
     def run(script: str, host: Host) -> None:
         eventually(lambda: host.run(script))  # under emulation, D-Bus may time out
 
-    lab.on_all(partial(run, "systemctl enable --now firewalld"))
-    for script in (OPEN_FIREWALLD, "firewall-cmd --reload"):
+    lab.on_all(partial(run, "systemctl is-active firewalld || systemctl enable --now firewalld"))
+    # firewalld finishes saving even if the command has timed out, so look at its files.
+    zones = "/etc/firewalld/zones"
+    is_saved = f"grep -q 7703 {zones}/public.xml && grep -qF cube+ {zones}/trusted.xml"
+    for script in (f"{is_saved} || {{ {OPEN_FIREWALLD}; }}", "firewall-cmd --reload"):
         lab.on_all(partial(run, script))
         eventually(partial(_check_all, lab))
     for host in lab.hosts:
