@@ -3,11 +3,11 @@
 The agents form a cluster, rest, and run ten process tasks each. Then the leader and a tenth of the
 agents are killed at once, and the others replace their tasks. Each agent needs about 120 MB with
 its tasks. With few cores, every phase except the idle one overloads the machine, so the times say
-little about separate hosts. Two cores are enough for 30 agents, but not for 100.
+little about separate hosts. On two cores, 100 agents need --slow-gossip.
 The counts show whether overload makes the cluster unstable.
 
-With --light, lightweight nodes (see _light_nodes.py) join the agents, and no tasks are run. Use
-at least seven agents, so that only agents become voters.
+With --light, lightweight nodes (see _light_nodes.py) join the agents, and no tasks are run. A
+lightweight node may replace the killed voter, but could not lead.
 
 Linux shares the cores equally, which would leave the leader a fiftieth of a core. Unless --equal is
 given, all agents but the first few, which become the voters, therefore run at a lower priority.
