@@ -60,7 +60,10 @@ class PrivateEngine:
         sent.
         """
         threads = Path(f"/proc/{(self.home / 'docker.pid').read_text()}/task").glob("*/stat")
-        return all(thread.read_text().rpartition(")")[2].split()[0] == "T" for thread in threads)
+        try:
+            return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in threads)
+        except (FileNotFoundError, ProcessLookupError):  # a thread exited before it was stopped
+            return False
 
     @contextlib.contextmanager
     def hung(self) -> Iterator[None]:

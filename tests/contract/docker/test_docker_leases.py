@@ -49,8 +49,10 @@ async def rig(engine: PrivateEngine, tmp_path: Path) -> AsyncIterator[DockerRig]
     yield rig
     await rig.close()
     for pid in guards_of(""):
-        if str(tmp_path).encode() in Path(f"/proc/{pid}/fd/0").read_bytes():
-            os.kill(pid, signal.SIGKILL)
+        # A guard exits by itself once its container has stopped.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if str(tmp_path).encode() in Path(f"/proc/{pid}/fd/0").read_bytes():
+                os.kill(pid, signal.SIGKILL)
 
 
 def guards_of(task_id: str) -> list[int]:
