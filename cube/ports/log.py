@@ -221,7 +221,8 @@ class Log(Protocol):
         BadPacket for an invalid response, and Unavailable for other failures.
 
         A learner forgets the leader after a few seconds without a response. A caller that polls
-        less often than once a second multiplies that time by `stretch`.
+        less often than once a second multiplies that time by `stretch`. Such a learner connects to
+        a new leader only when it has a command to forward, and rejects commands until it has.
         """
         ...
 

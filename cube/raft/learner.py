@@ -50,7 +50,11 @@ class Learner:
         self._replication = replication
         self._election = election
         self._dialled_leader: Peer | None = None  # the leader that proposals are forwarded to
-        self.confirmation_timeout_s = LEADER_CONFIRMATION_TIMEOUT_S
+        self._stretch = 1  # see Log.take
+
+    @property
+    def confirmation_timeout_s(self) -> float:
+        return self._stretch * LEADER_CONFIRMATION_TIMEOUT_S
 
     def position(self) -> LogPosition:
         """Return the position of the last entry known to be committed."""
@@ -74,7 +78,7 @@ class Learner:
             self._take_entries(source, answer)
             resumed, is_more = 0, answer.commit_index > member.commit_index
         self._observe_leadership(office)
-        self.confirmation_timeout_s = stretch * LEADER_CONFIRMATION_TIMEOUT_S
+        self._stretch = stretch
         position = self.position()
         if resumed:
             assert isinstance(answer, Piece)
@@ -143,15 +147,18 @@ class Learner:
         leader = Peer(office.leader) if has_leader else None
         member.set_leader(leader, is_in_contact=has_leader and office.is_current)
 
-    def step(self) -> None:
+    def step(self, *, needs_leader: bool) -> None:
         """Keep a learner connected to the leader.
 
-        Forget the leader if no recent response has confirmed that it still leads.
+        Forget the leader if no recent response has confirmed that it still leads. In a large
+        cluster, connect only when a command `needs_leader`. If hundreds of learners dialled a new
+        leader at once, their handshakes would time out and start again.
         """
         member, transport = self._member, self._transport
         if not member.is_voter and monotonic() - member.heard_at > self.confirmation_timeout_s:
             member.set_leader(None)
-        wanted = None if member.is_voter else member.leader
+        is_needed = needs_leader or self._stretch == 1 or member.leader == self._dialled_leader
+        wanted = member.leader if is_needed and not member.is_voter else None
         # The connection to the leader may have been dropped while applying old entries that predate
         # the leader's addition as a voter.
         if wanted == self._dialled_leader and (wanted is None or transport.dials(wanted)):

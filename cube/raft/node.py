@@ -178,7 +178,7 @@ class RaftNode:
             self._step_fault(now)
         self.membership.step()
         self.transfer.step()
-        self.learner.step()
+        self.learner.step(needs_leader=self.proposals.needs_leader)
         self.tick(self._wait_s(now), late_s)
         self._listened_at = monotonic()
         self.replication.flush_acks()

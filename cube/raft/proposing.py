@@ -101,6 +101,7 @@ class Proposals:
         stamp: Callable[[], int],
     ) -> None:
         self.queue = SubmissionQueue()
+        self.needs_leader = False  # True once a local command has needed the current leader
         self._member = member
         self._journal = member.journal
         self._transport = member.transport
@@ -182,6 +183,7 @@ class Proposals:
             # The command came from a peer, which must find the new leader itself.
             submission.settle(None, Reason.NOT_LEADER)
             return
+        self.needs_leader = True
         if not member.is_voter and not self._transport.is_in_contact(leader):
             # The leader replies over its own outgoing connection, which it opens only after this
             # member has connected to it.
@@ -224,9 +226,13 @@ class Proposals:
 
     def on_peer_down(self, peer: Peer) -> None:
         if peer == self._member.leader:
-            self.on_leader_changed()
+            self._fail_forwarded()
 
     def on_leader_changed(self) -> None:
+        self.needs_leader = False
+        self._fail_forwarded()
+
+    def _fail_forwarded(self) -> None:
         """Fail all forwarded commands, because the old leader will not confirm that it appended them."""
         forwarded, self._forwarded = self._forwarded, {}
         for _, settle in forwarded.values():

@@ -143,6 +143,30 @@ async def test_learner_that_polls_less_often_remembers_the_leader_for_longer(
     await until(lambda: learner.status().leader is None)
 
 
+async def test_learner_that_polls_less_often_dials_the_leader_only_when_it_writes(
+    cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = await cluster.found(1)
+    cluster.cut.add(1)  # The test fetches the log itself.
+    learner = await cluster.start(1, tuple(cluster.addresses.values()), joining=True)
+    assert isinstance(learner, PySyncObjLog)
+
+    async def poll() -> None:
+        await learner.take("x", await leader.feed(learner.position(), 0), stretch=1_000)
+
+    await poll()
+    transport, turns = node_of(cluster, 1).transport, learner.turns
+    await until(lambda: learner.turns > turns + 3)
+    assert learner.status().leader == cluster.addresses[0]
+    assert not transport.dials(Peer(cluster.addresses[0]))
+
+    committed = leader.status().commit_index
+    write = asyncio.create_task(propose_until_committed(learner, b"first write"))
+    await until(lambda: leader.status().commit_index > committed)
+    await poll()
+    await write
+
+
 async def test_learner_switches_to_another_voter_when_followed_voter_has_disk_failure(
     cluster: RealCluster,
 ) -> None:
