@@ -189,6 +189,7 @@ class Node:
             warm_up=self._outside.load_scheduler,
             cluster_clock=self._outside.time,
             on_planned=self._measuring.measures.planned,
+            probe=self.gossip.probe_next,
         )
 
     def _make_voter_loop(self) -> VoterLoop:

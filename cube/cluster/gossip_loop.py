@@ -159,6 +159,10 @@ class GossipLoop:
         """
         self._call("set_stats", lambda now_ms: self._swim.set_stats(now_ms, stats))
 
+    def probe_next(self, node_id: NodeId) -> None:
+        """Probe this member ahead of the others."""
+        self._call("probe_next", lambda _now_ms: self._swim.probe_next(node_id))
+
     def members(self) -> tuple[Member, ...]:
         """Return all known members, including this node, sorted by id."""
         return self._swim.members()
@@ -168,7 +172,7 @@ class GossipLoop:
 
     def states(self) -> dict[NodeId, MemberState]:
         """Return the gossip state of each known member."""
-        return {member.node_id: member.state for member in self._swim.members()}
+        return self._swim.states()
 
     def heard_ms(self, node_id: NodeId) -> int:
         """Return the local wall-clock time of the last packet from the member, or 0 if none.

@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from cube.asyncutil.timeouts import within
 from cube.cluster.core.following import PACE_MS, Result, Source, Sources, pace_ms_for
 from cube.cluster.state_feed import StateFeed
+from cube.model.cluster import Node
+from cube.model.derived import once_per_change
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
@@ -36,6 +38,14 @@ VOTER_INTERVALS = 20
 LEADERLESS_MS = 2_000
 
 _log = logging.getLogger(__name__)
+
+
+@once_per_change
+def _by_member_name(nodes: Mapping[NodeId, Node]) -> dict[str, list[Node]]:
+    found: dict[str, list[Node]] = {}
+    for node in nodes.values():
+        found.setdefault(node.facts.member, []).append(node)
+    return found
 
 
 class LogFollower:
@@ -161,12 +171,13 @@ class LogFollower:
         voters = {voter.address for voter in status.voters}
         states = self._gossip_states()
         sources: dict[str, Source] = {}
-        nodes = list(self._feed.state.nodes.values())
-        voter_nodes = [node for node in nodes if node.facts.member in voters]
+        nodes = self._feed.state.nodes
+        by_member = _by_member_name(nodes)
+        voter_nodes = [node for voter in sorted(voters) for node in by_member.get(voter, ())]
         follows_voter = self._is_source_current and any(
             node.facts.http_address == self.source for node in voter_nodes
         )
-        for node in voter_nodes if follows_voter else nodes:
+        for node in voter_nodes if follows_voter else nodes.values():
             if node.id != self._node_id:
                 sources[node.facts.http_address] = Source(
                     node.facts.http_address,

@@ -84,6 +84,7 @@ class FailureDetector:
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
         self._heard_ms: dict[NodeId, int] = {}
+        self._candidates: list[NodeId] = []  # the roster's list of the keys of _heard_ms
         self._next_ms = 0
 
     def restart(self, now_ms: int) -> None:
@@ -119,6 +120,11 @@ class FailureDetector:
         """Record that a packet arrived directly from `source`, proving that the member is alive."""
         if source in self._heard_ms:
             self._heard_ms[source] = now_ms
+
+    def probe_next(self, node_id: NodeId) -> None:
+        """Move a live member to the front of the probe order."""
+        if node_id in self._heard_ms:
+            self._heard_ms[node_id] = min(self._heard_ms.values()) - 1
 
     def on_ping(self, sender: str, ping: Ping) -> None:
         # Answer only pings addressed to this node's id, because the address may once have belonged
@@ -171,9 +177,9 @@ class FailureDetector:
 
     def _probe_indirectly(self, now_ms: int, probe: _Probe) -> None:
         self_id = self._roster.self_id
-        others = [m for m in self._roster.live_others() if m.node_id != probe.target]
+        others = [node_id for node_id in self._roster.live_ids() if node_id != probe.target]
         count = min(self._settings.indirect_probes, len(others))
-        helpers = self._rng.sample(others, count)
+        helpers = [self._roster.members[node_id] for node_id in self._rng.sample(others, count)]
         probe.asked = {helper.node_id for helper in helpers}
         target = self._roster.members.get(probe.target)
         if target is None:
@@ -210,16 +216,16 @@ class FailureDetector:
         hear from each other regularly, so a member that falls silent becomes every node's next
         target.
         """
-        others = self._roster.live_others()
+        others = self._roster.live_ids()
         # Give a new member a random position in the probe order, so that the nodes do not all probe
         # it in the same period.
         round_ms = len(others) * self._settings.probe_ms
-        self._heard_ms = {
-            member.node_id: self._heard_ms[member.node_id]
-            if member.node_id in self._heard_ms
-            else now_ms - self._rng.randrange(round_ms)
-            for member in others
-        }
+        if others is not self._candidates:
+            self._candidates, known = others, self._heard_ms
+            self._heard_ms = {
+                i: known[i] if i in known else now_ms - self._rng.randrange(round_ms)
+                for i in others
+            }
         # number of nodes that could probe the suspect, which excludes the suspect and its accuser
         witnesses = len(others) - 1
         for node_id in self._roster.accused:
@@ -227,7 +233,7 @@ class FailureDetector:
             if node_id in self._heard_ms and is_witness:
                 self._heard_ms[node_id] = now_ms - round_ms
         self._roster.accused.clear()
-        target = min(self._heard_ms, key=lambda i: self._heard_ms[i], default=None)
+        target = min(self._heard_ms, key=self._heard_ms.__getitem__, default=None)
         if target is not None:
             self._heard_ms[target] = now_ms
         return target

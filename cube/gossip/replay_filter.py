@@ -73,6 +73,7 @@ class ReplayFilter:
             (sender, _Window(epoch, number, _WINDOW_MASK, number))
             for sender, (epoch, number) in list(bounds.items())[:SENDERS_MAX]
         )
+        self._bounds = {sender: bounds[sender] for sender in self._windows}
 
     def take(self, sender: str, epoch: int, number: int) -> bool:
         """Accept a packet, and return True if it shows that a known sender has restarted.
@@ -83,7 +84,7 @@ class ReplayFilter:
         window = self._windows.get(sender)
         if window is None or epoch > window.epoch:
             if window is None and len(self._windows) >= SENDERS_MAX:
-                self._windows.popitem(last=False)
+                self._bounds.pop(self._windows.popitem(last=False)[0], None)
             # A bound of -1 means that no bound has been saved yet.
             self._windows[sender] = _Window(epoch, number, 1, -1)
             self._windows.move_to_end(sender)
@@ -108,17 +109,20 @@ class ReplayFilter:
         window = self._windows[sender]
         return window.top > window.bound
 
-    def bounds(self) -> dict[str, Bound]:
-        """Advance the replay bound of each sender, and return the bounds.
+    def bounds(self, sender: str) -> dict[str, Bound]:
+        """Advance the sender's replay bound, and return the bounds of all senders.
 
-        Each bound is set to the highest packet number accepted from that sender plus RESERVE. The
-        caller must save the bounds before handling the packet.
+        The bound is set to the highest packet number accepted from the sender plus RESERVE. Unless
+        this is the sender's first bound, all others are advanced too, because they would soon need
+        another save. The caller must save the result before handling the packet, and not modify it.
         """
-        for window in self._windows.values():
+        for name in [sender] if self._windows[sender].bound < 0 else self._windows:
+            window = self._windows[name]
             # A restored bound must not grow with each restart, because its sender skips only once.
             if window.is_used:
                 window.bound = min(window.top + RESERVE, NUMBER_MAX)
-        return {sender: (w.epoch, w.bound) for sender, w in self._windows.items()}
+                self._bounds[name] = (window.epoch, window.bound)
+        return self._bounds
 
     def __len__(self) -> int:
         return len(self._windows)

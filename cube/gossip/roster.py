@@ -42,6 +42,7 @@ class Roster:
         self._health = health
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._gone_ms: dict[NodeId, int] = {}
+        self._live_ids: list[NodeId] | None = None  # the cached result of live_ids()
         self.self_id = me.node_id
         self.members: dict[NodeId, Member] = {me.node_id: me}
         self.changes: list[MemberChanged] = []  # membership changes, which the outbox consumes
@@ -52,9 +53,12 @@ class Roster:
     def me(self) -> Member:
         return self.members[self.self_id]
 
-    def live_others(self) -> list[Member]:
-        """Return all live members except this node."""
-        return [m for m in self.members.values() if m.is_live and m.node_id != self.self_id]
+    def live_ids(self) -> list[NodeId]:
+        """Return the ids of all live members except this node. The caller must not modify them."""
+        if self._live_ids is None:
+            gone = self._gone_ms
+            self._live_ids = [i for i in self.members if i not in gone and i != self.self_id]
+        return self._live_ids
 
     def dead(self) -> list[Member]:
         """Return the members that were declared dead and may still recover."""
@@ -64,13 +68,13 @@ class Roster:
             if self.members[node_id].state is MemberState.DEAD
         ]
 
-    def newly_dead(self, now_ms: int) -> list[Member]:
-        """Return the members that were recently declared dead.
+    def newly_dead_ids(self, now_ms: int) -> list[NodeId]:
+        """Return the ids of the members that were recently declared dead.
 
         Gossip is still sent to these members, in case they are actually alive.
         """
         since_ms = now_ms - self._settings.dead_gossip_ms
-        return [m for m in self.dead() if self._gone_ms[m.node_id] > since_ms]
+        return [m.node_id for m in self.dead() if self._gone_ms[m.node_id] > since_ms]
 
     def live_count(self) -> int:
         return len(self.members) - len(self._gone_ms)
@@ -206,6 +210,8 @@ class Roster:
         has_new_life = before is None or liveness_of(before) != liveness_of(after)
         has_new_meta = before is None or before.meta_version != after.meta_version
         has_new_stats = before is None or before.stats_version != after.stats_version
+        if before is None or before.is_live != after.is_live:
+            self._live_ids = None
         if has_new_life:
             self._suspicions.pop(node_id, None)
             if after.is_live:

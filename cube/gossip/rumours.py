@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import math
+from operator import attrgetter
 
 from cube.gossip.member import Member, liveness_of, stats_of, without_stats
 from cube.gossip.packets import NO_NODE, RUMOURS_MAX, Rumour, rumour_bytes
@@ -22,18 +23,12 @@ class Topic(enum.IntEnum):
 
 
 class _Entry:
-    __slots__ = ("order", "rumour", "sent", "size_bytes")
+    __slots__ = ("rumour", "sent", "size_bytes")
 
-    def __init__(self, rumour: Rumour, order: int) -> None:
+    def __init__(self, rumour: Rumour) -> None:
         self.rumour = rumour
         self.size_bytes = rumour_bytes(rumour)
         self.sent = 0
-        self.order = order
-
-    def urgency(self) -> tuple[int, int]:
-        # Prefer the rumours that have been sent least often, so that new rumours overtake old ones.
-        # Break ties by recency.
-        return (self.sent, -self.order)
 
 
 class RumourQueue:
@@ -45,9 +40,10 @@ class RumourQueue:
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
-        # by topic, then by the member and its accuser
+        # by topic, then by the member and its accuser, oldest first
         self._entries: dict[Topic, dict[tuple[NodeId, NodeId], _Entry]] = {t: {} for t in Topic}
-        self._order = 0
+        # the accusers named in each member's liveness rumours, including rumours that have expired
+        self._accusers: dict[NodeId, set[NodeId]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._entries.values()))
@@ -59,7 +55,7 @@ class RumourQueue:
 
     def add_life(self, member: Member, accuser: NodeId = NO_NODE, *, with_meta: bool) -> None:
         """Queue a rumour about the member's address and liveness, replacing earlier ones."""
-        self._drop(Topic.LIFE, member.node_id)
+        self._drop_life(member.node_id)
         update = without_stats(member) if with_meta else liveness_of(member)
         self._put(Topic.LIFE, Rumour(update, accuser))
 
@@ -73,8 +69,8 @@ class RumourQueue:
 
     def forget(self, node_id: NodeId) -> None:
         """Drop all rumours about a member."""
-        self._drop(Topic.LIFE, node_id)
-        self._drop(Topic.STATS, node_id)
+        self._drop_life(node_id)
+        self._entries[Topic.STATS].pop((node_id, NO_NODE), None)
 
     def clear(self) -> None:
         for entries in self._entries.values():
@@ -90,7 +86,9 @@ class RumourQueue:
         taken: list[Rumour] = []
         for topic in Topic if with_stats else (Topic.LIFE,):
             entries, sends_max = self._entries[topic], self._sends_max(topic, live_count)
-            for entry in sorted(entries.values(), key=_Entry.urgency):
+            # Prefer the rumours that have been sent least often, so that new rumours overtake old
+            # ones. The sort is stable, so the newest rumour wins a tie.
+            for entry in sorted(reversed(entries.values()), key=attrgetter("sent"))[:RUMOURS_MAX]:
                 # leave space for a rumour that tells the recipient that it is suspected
                 if len(taken) == RUMOURS_MAX - 1:
                     break
@@ -112,10 +110,12 @@ class RumourQueue:
         return math.ceil(mult * math.log(live_count + 1))
 
     def _put(self, topic: Topic, rumour: Rumour) -> None:
-        self._order += 1
-        self._entries[topic][rumour.member.node_id, rumour.accuser] = _Entry(rumour, self._order)
+        node_id, entries = rumour.member.node_id, self._entries[topic]
+        entries.pop((node_id, rumour.accuser), None)
+        entries[node_id, rumour.accuser] = _Entry(rumour)
+        if topic is Topic.LIFE:
+            self._accusers.setdefault(node_id, set()).add(rumour.accuser)
 
-    def _drop(self, topic: Topic, node_id: NodeId) -> None:
-        entries = self._entries[topic]
-        for key in [key for key in entries if key[0] == node_id]:
-            del entries[key]
+    def _drop_life(self, node_id: NodeId) -> None:
+        for accuser in self._accusers.pop(node_id, ()):
+            self._entries[Topic.LIFE].pop((node_id, accuser), None)

@@ -111,7 +111,8 @@ class Swim:
             times += [time_ms for time_ms in others if time_ms is not None]
             if self._roster.live_count() > 1:
                 times.append(self._sync_ms)
-            if self._unreached():
+            # This runs for every packet, so it must not scan all members as _unreached() does.
+            if self._seeds or self._roster.dead():
                 times.append(self._reconnect_ms)
         return max(min(times), self._last_tick_ms + self.settings.tick_ms)
 
@@ -146,6 +147,10 @@ class Swim:
     def members(self) -> tuple[Member, ...]:
         """Return all known members sorted by id, including this node and dead or departed ones."""
         return tuple(sorted(self._roster.members.values(), key=lambda member: member.node_id))
+
+    def states(self) -> dict[NodeId, MemberState]:
+        """Return the state of each known member, in no particular order."""
+        return {node_id: member.state for node_id, member in self._roster.members.items()}
 
     def member(self, node_id: NodeId) -> Member | None:
         return self._roster.members.get(node_id)
@@ -255,13 +260,17 @@ class Swim:
         self._roster.update_self(stats=stats)
         return self._outbox.drain()
 
+    def probe_next(self, node_id: NodeId) -> list[Effect]:
+        """Probe this member in the next period, because there is other evidence of its failure."""
+        self._prober.probe_next(node_id)
+        return self._outbox.drain()
+
     def leave(self, now_ms: int) -> list[Effect]:
         """Announce that this node is leaving. The node stops probing but still responds and gossips."""
         if self.has_left:
             return []
         self._roster.update_self(state=MemberState.LEFT)
-        others = self._roster.live_others()
-        for member in self._rng.sample(others, min(LEAVE_FANOUT, len(others))):
+        for member in self._sample(self._roster.live_ids(), LEAVE_FANOUT):
             self._outbox.send_rumours(member.address, member.node_id)
         return self._outbox.drain()
 
@@ -278,23 +287,26 @@ class Swim:
         is_large = self.live_count > SMALL_CLUSTER_MAX
         interval_ms = self.settings.gossip_ms
         self._gossip_ms = now_ms + (self._health.scale(interval_ms) if is_large else interval_ms)
-        audience = self._roster.live_others() + self._roster.newly_dead(now_ms)
+        audience = self._roster.live_ids() + self._roster.newly_dead_ids(now_ms)
         if not audience:
             # There is no member to gossip to, and new members get the full member list anyway.
             self._rumours.clear()
             return
-        count = min(self.settings.gossip_fanout, len(audience))
-        for member in self._rng.sample(audience, count):
+        for member in self._sample(audience, self.settings.gossip_fanout):
             self._outbox.send_rumours(member.address, member.node_id, with_stats=not is_large)
+
+    def _sample(self, ids: list[NodeId], count_max: int) -> list[Member]:
+        """Return up to `count_max` random members with the given ids."""
+        return [self._roster.members[i] for i in self._rng.sample(ids, min(count_max, len(ids)))]
 
     def _sync_if_due(self, now_ms: int) -> None:
         if now_ms < self._sync_ms:
             return
-        others = self._roster.live_others()
+        others = self._roster.live_ids()
         doublings = math.ceil(math.log2(max(1.0, (len(others) + 1) / SYNC_SCALE_FROM)))
         self._sync_ms = now_ms + self.settings.sync_ms * (1 + doublings)
         if others:
-            self._request_sync(self._rng.sample(others, 1)[0].address)
+            self._request_sync(self._sample(others, 1)[0].address)
 
     def _reconnect_if_due(self, now_ms: int) -> None:
         """Try to contact one dead member or unresponsive seed node, to recover from partitions."""
@@ -323,7 +335,8 @@ class Swim:
 
     def _reached(self) -> set[str]:
         """Return the addresses of this node and of all live members."""
-        return {member.address for member in (self._roster.me, *self._roster.live_others())}
+        roster = self._roster
+        return {roster.members[i].address for i in (roster.self_id, *roster.live_ids())}
 
     def _sync_with_unknown_sender(self, now_ms: int, sender: str, source: NodeId) -> None:
         """Request a full state sync from an unknown sender.

@@ -111,13 +111,16 @@ class LeaderLoop:
         warm_up: Callable[[], Awaitable[None]] | None = None,
         cluster_clock: ClusterClock | None = None,
         on_planned: Callable[[float], None] = lambda _seconds: None,
+        probe: Callable[[NodeId], None] = lambda _node_id: None,
     ) -> None:
         """Initialise the loop.
 
         `warm_up` is awaited before the first plan that may place a task, because loading the
         scheduler's library would block the event loop for 0.1 s. `cluster_clock` is the time source
-        of `leader_clock`. `on_planned` receives the duration of each non-empty plan.
+        of `leader_clock`. `on_planned` receives the duration of each non-empty plan. `probe` asks
+        gossip to probe a node next.
         """
+        self._probe = probe
         self._on_planned = on_planned
         self._warm_up = warm_up
         self._warm_up_attempted = False  # True once a warm-up has been attempted
@@ -344,6 +347,9 @@ class LeaderLoop:
                 break  # the rest of the verdict is out of date, and the next check replaces it
             node = state.nodes[node_id]
             _log.info("node_status node=%s status=%s cause=%s", node.name, status, reason)
+            if status is NodeStatus.SUSPECT:
+                # In a large cluster, minutes can pass before any member probes a given node.
+                self._probe(node_id)
             await self._try_propose(SetNodeStatus(term, node_id, status, reason))
         level = self._levels.next_level(state, now_ms)
         if level is not None:

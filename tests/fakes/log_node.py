@@ -73,6 +73,7 @@ class Leader(LogNode):
         )
         self.proposed: list[c.Body] = []
         self.outcomes: list[Proposed] = []
+        self.probed: list[NodeId] = []
         # Upcoming proposals raise these errors instead of committing.
         self.failures: list[Exception] = []
         self.loop = LeaderLoop(
@@ -85,6 +86,7 @@ class Leader(LogNode):
             gossip_states=lambda: self.gossip,
             new_seed=self.new_id,
             liveness=Liveness,
+            probe=self.probed.append,
         )
         self.log.watch(self._on_status)
 

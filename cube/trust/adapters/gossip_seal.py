@@ -155,7 +155,7 @@ class AesSeal:
             self._numbering.skip_ahead()
         if self._replay.must_save(sender):
             try:
-                self._write(self._replay.bounds())
+                self._write(self._replay.bounds(sender))
             # Continue despite the disk error, because gossip matters most when something is broken.
             except Unavailable as error:
                 log.warning("gossip_heard_not_kept cause=%s", error)

@@ -19,6 +19,7 @@ from cube.gossip.member import (
 from cube.gossip.packets import (
     NO_NODE,
     PACKET_BYTES_MAX,
+    RUMOURS_MAX,
     Gossip,
     Ping,
     PingRequest,
@@ -89,6 +90,17 @@ def test_gossip_queue_sends_membership_changes_first_and_then_the_stats_sent_lea
     second = [r.member.node_id for r in queue.take(300, 3, NO_NODE)]
     assert first == ["d", "c"]
     assert second == ["d", "b"]
+
+
+def test_gossip_queue_sends_every_rumour_of_a_long_queue_before_it_repeats_one() -> None:
+    queue = RumourQueue(S)
+    names = [NodeId(f"n{number}") for number in range(10 * RUMOURS_MAX)]
+    for name in names:
+        queue.add_life(Member(name, "a:1", 1), with_meta=False)
+    sent: list[NodeId] = []
+    while len(sent) < len(names):
+        sent += [rumour.member.node_id for rumour in queue.take(300, len(names), NO_NODE)]
+    assert sent[: len(names)] == names[::-1]
 
 
 def test_gossip_queue_drops_a_rumour_instead_of_sending_it_to_the_node_it_is_about() -> None:

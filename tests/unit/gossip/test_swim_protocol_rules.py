@@ -124,6 +124,18 @@ def test_ping_meant_for_previous_node_at_this_address_is_ignored() -> None:
     assert node.sent(Ack) == []
 
 
+def test_member_that_was_just_heard_is_probed_next_on_request() -> None:
+    node = SwimHarness(*(f"n{number}" for number in range(100)))
+    _, first = node.until_ping()
+    node.ack(first)
+    node.swim.probe_next(nid("unknown"))
+    node.swim.probe_next(first.target)
+    _, second = node.until_ping()
+    assert second.target == first.target
+    node.ack(second)
+    assert node.until_ping()[1].target != first.target
+
+
 def test_ping_over_tcp_is_acked() -> None:
     node = SwimHarness("a")
     answer, _ = node.swim.on_exchange(node.now_ms, "a:9", Ping(nid("a"), nid("me"), 5))

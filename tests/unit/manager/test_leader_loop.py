@@ -219,6 +219,17 @@ def test_silent_node_is_marked_down_and_its_tasks_are_replaced() -> None:
     run_with_leader(test)
 
 
+def test_leader_has_gossip_probe_a_node_whose_heartbeats_stop() -> None:
+    async def test(leader: Leader) -> None:
+        await leader.with_job(nodes=("n1", "n2", "n3"))
+        for _ in range(8):
+            leader.loop.heartbeat(NodeId("id-n2"))
+            await asyncio.sleep(1)
+        assert leader.probed == ["id-n3"]
+
+    run_with_leader(test)
+
+
 def test_slow_leader_does_not_mark_nodes_that_have_recovered_in_the_meantime() -> None:
     others = [NodeId(f"id-n{number}") for number in range(2, 8)]
 

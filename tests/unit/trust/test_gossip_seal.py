@@ -313,9 +313,24 @@ def test_replay_filter_never_accepts_a_packet_twice_in_any_order(
         except StalePacket:
             continue
         if replay.must_save("a"):
-            saved = dict(replay.bounds())
+            saved = dict(replay.bounds("a"))
         taken.append((epoch, number))
     assert len(taken) == len(set(taken))
+
+
+def test_saved_bounds_cover_every_sender_that_the_filter_remembers() -> None:
+    replay, saved = ReplayFilter({"restored": (1, 7)}), {}
+    for sender, number in (("a", 1), ("b", 1), ("a", 50)):
+        replay.take(sender, 1, number)
+        if replay.must_save(sender):
+            saved = dict(replay.bounds(sender))
+    assert saved == {"restored": (1, 7), "a": (1, 1 + RESERVE), "b": (1, 1 + RESERVE)}
+    replay.take("b", 1, 2 + RESERVE)
+    assert replay.bounds("b")["a"] == (1, 50 + RESERVE)
+    for number in range(SENDERS_MAX):
+        replay.take(f"s{number}", 1, 1)
+        saved = replay.bounds(f"s{number}")
+    assert len(saved) == SENDERS_MAX
 
 
 def test_packet_sequence_numbers_never_repeat() -> None:
