@@ -1,9 +1,10 @@
 """Run many lightweight nodes in one process, for `scripts/bench nodes --light`.
 
 To the cluster, each of them looks like an idle agent. It joins with a token and gets its own
-certificate. It then gossips, sends heartbeats, fetches the log and stays connected to the leader,
-all with the agent's own code. It has no API and no drivers, sends no state digests, and does not
-sync its files. Only the first node in a process applies the log, and the others read that state.
+certificate. It then gossips, sends heartbeats, fetches the log and connects to the leader, all
+with the agent's own code. It has no API and no drivers, sends no state digests, gossips less
+often, and does not sync its files. Only the first node in a process applies the log, and the
+others read that state.
 """
 
 from __future__ import annotations
@@ -16,9 +17,13 @@ import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import msgspec
+import psutil
+
 import cube
 from cube.agent.base import Base
 from cube.agent.joining import Joining
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.gossip_loop import GossipLoop
@@ -45,8 +50,22 @@ from tests.fakes.disk import FakeDisk
 
 HOSTS_PER_NETWORK = 250
 PORTS = {"http": 7400, "raft": 7401, "gossip": 7402}  # each node has its own loopback address
+# At the agents' rate, the gossip of 500 nodes would take more than two cores. This hardly affects
+# the leader's load: at the default rate, an idle node answers one probe a second at any size.
+SPARSE_GOSSIP = {
+    "probe_ms": 30_000,
+    "probe_timeout_ms": 15_000,
+    "gossip_ms": 2_000,
+    "gossip_fanout": 1,
+    "retransmit_mult": 1,
+}
 RETRY_S = 1.0
 JOINING_MAX = 20  # nodes that join together share gossip packets and log requests
+# Nodes join only while the machine has spare CPU time. Without it, a process with a hundred nodes
+# misses its own timeouts, and the false suspicions that follow keep the machine overloaded.
+BUSY_PERCENT = 75
+BUSY_SAMPLE_S = 2.0
+BUSY_SAMPLES_MAX = 15
 
 
 class NoReplica:
@@ -115,7 +134,7 @@ class LightNode:
     async def _start_gossip(self, record: NodeRecord) -> GossipLoop:
         base, me = self._base, self._base.me
         swim = Swim(
-            settings=base.config.gossip,
+            settings=msgspec.structs.replace(base.config.gossip, **SPARSE_GOSSIP),
             self_id=me.node_id,
             address=me.gossip_address,
             meta=encode_meta(me.name, me.http_address, me.raft_address, record.lineage),
@@ -178,12 +197,19 @@ class LightNode:
         )
 
 
+async def wait_for_spare_cpu() -> None:
+    for _ in range(BUSY_SAMPLES_MAX):
+        if await asyncio.to_thread(psutil.cpu_percent, BUSY_SAMPLE_S) < BUSY_PERCENT:
+            return
+
+
 async def run(directory: Path, numbers: range, join: str) -> None:
     """Start the nodes, and run them until the process is killed."""
     async with asyncio.TaskGroup() as group:
         first = LightNode(directory, numbers[0], join, None)
         await first.start(group)
         for start in range(1, len(numbers), JOINING_MAX):
+            await wait_for_spare_cpu()
             batch = numbers[start : start + JOINING_MAX]
             nodes = [LightNode(directory, number, join, first.feed) for number in batch]
             await asyncio.gather(*(node.start(group) for node in nodes))
@@ -200,6 +226,7 @@ def main() -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     numbers = range(options.first, options.first + options.count)
+    keep_collections_short()
     asyncio.run(run(options.directory, numbers, options.join))
 
 

@@ -46,7 +46,7 @@ SLOW_GOSSIP = {
     "CUBE_GOSSIP_PROBE_TIMEOUT": "2500ms",
     "CUBE_GOSSIP_GOSSIP": "1s",
 }
-PHASE_S = 300.0
+PHASE_S = 400.0
 SETTLE_S = 15.0
 JOB = "many"
 _STATUS = re.compile(r"node_status node=(\S+) status=(\w+)")
@@ -143,17 +143,20 @@ def form(run: Run, count: int, *, is_equal: bool) -> None:
     wait_for("every node is ready", lambda: run.has_settled(0), PHASE_S)
 
 
-def add_light_nodes(run: Run, count: int) -> None:
+def add_light_nodes(run: Run, count: int, directory: str) -> None:
     cluster = run.cluster
     environment = os.environ | cluster.environment | {"CUBE_JOIN_TOKEN": cluster.token}
     command = [sys.executable, "-m", "scripts.benches._light_nodes"]
-    command += [str(cluster.directory), cluster.nodes[0].address]
+    command += [directory, cluster.nodes[0].address]
     for first in range(0, count, LIGHT_PER_PROCESS):
         run.light_count = min(count, first + LIGHT_PER_PROCESS)
         numbers = [str(first), str(run.light_count - first)]
         with (cluster.directory / "light.log").open("ab") as log:
-            process = subprocess.Popen([*command, *numbers], cwd=ROOT, env=environment, stderr=log)
+            process = subprocess.Popen(
+                [*command, *numbers], cwd=ROOT, env=environment, stderr=log, start_new_session=True
+            )
         run.light_processes.append(process)
+        lower_priority(process.pid)
         wait_for("the light nodes are ready", lambda: run.has_settled(0), PHASE_S)
 
 
@@ -201,12 +204,12 @@ def kill_a_tenth(run: Run, tasks: int) -> None:
     wait_for("every task runs again", lambda: run.has_settled(tasks), PHASE_S)
 
 
-def run_phases(run: Run, options: argparse.Namespace) -> None:
+def run_phases(run: Run, options: argparse.Namespace, light_directory: str) -> None:
     count, seconds = options.nodes, options.seconds
     tasks = 0 if options.light else TASKS_PER_NODE * count
     with run.phase("form"):
         form(run, count, is_equal=options.equal)
-        add_light_nodes(run, options.light)
+        add_light_nodes(run, options.light, light_directory)
     with run.phase("idle") as result:
         time.sleep(SETTLE_S)
         result |= cpu_and_memory(run, seconds)
@@ -235,13 +238,17 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--slow-gossip", action="store_true", help="gossip at a fifth of the rate")
     parser.add_argument("--logs", type=Path, help="a directory in which to keep the agents' logs")
     options = parser.parse_args(args)
-    with tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
+    with (
+        tempfile.TemporaryDirectory(prefix="cube-bench-") as directory,
+        # On the voters' disk, the writes of hundreds of nodes would delay the voters' syncs.
+        tempfile.TemporaryDirectory(prefix="cube-bench-", dir="/dev/shm") as light_directory,
+    ):
         Path(directory).chmod(0o711)  # tasks run as another user
         environment = {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}
         environment |= SLOW_GOSSIP if options.slow_gossip else {}
         run = Run(TestCluster(Path(directory), environment, is_secure=True))
         try:
-            run_phases(run, options)
+            run_phases(run, options, light_directory)
         finally:
             for process in run.light_processes:
                 process.kill()

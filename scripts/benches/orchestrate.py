@@ -403,6 +403,7 @@ async def measure(
         background.append(asyncio.create_task(leader.loop.run()))
         placed = await until(lambda: len(feed.state.tasks) >= tasks)
         cpu_after_s = cpu_s(followers)
+        print(f"placed {tasks} tasks in {placed - started:.1f} s", file=sys.stderr, flush=True)
         watched, rss = watch.take(), psutil.Process().memory_info().rss
         if not during:
             for follower in followers:
