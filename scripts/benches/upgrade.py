@@ -1,4 +1,4 @@
-"""Measure the write outage while three nodes are upgraded, one by one, from the last release.
+"""Measure the write outage while three nodes are upgraded, one by one, from an earlier release.
 
 A client writes a config every 50 ms to whichever node responds first. `pause_ms` is the longest
 time without an acknowledged write during each restart.
@@ -45,8 +45,10 @@ def _round(old: Path, directory: Path) -> dict[str, list[int]]:
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench upgrade", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    rounds = parser.parse_args(args).rounds
-    release = RELEASES[-1]
+    releases = {release.version: release for release in RELEASES}
+    parser.add_argument("--release", choices=releases, default=RELEASES[-1].version)
+    options = parser.parse_args(args)
+    rounds, release = options.rounds, releases[options.release]
     pauses: dict[str, list[int]] = {"leader": [], "other": []}
     with tempfile.TemporaryDirectory(prefix="cube-upgrade-") as name:
         old = released(release.commit, Path(name) / "old")

@@ -8,7 +8,7 @@ from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD
 from tests.e2e.harness import EXAMPLES, Node, TestCluster, task_identity, wait_for
 from tests.e2e.upgrades import following, released
 from tests.e2e.writer import Writer
-from tests.releases.supported import RELEASES
+from tests.releases.supported import RELEASES, Release
 
 pytestmark = pytest.mark.e2e
 
@@ -21,11 +21,14 @@ command = ["sleep", "1h"]
 """
 
 
-def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestCluster) -> None:
-    """The cluster is upgraded from the last release to a version with the next feature level. In
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
+    cluster: TestCluster, release: Release
+) -> None:
+    """The cluster is upgraded from a release to a version with the next feature level. In
     this test, that level introduces `cube rebalance`.
     """
-    old = released(RELEASES[-1].commit if RELEASES else "HEAD", cluster.directory / "old")
+    old = released(release.commit, cluster.directory / "old")
     new = following(cluster.directory / "new", "StartRebalance", settled_ms=1_000)
     cluster.is_secure = True
     cluster.program = old
