@@ -206,9 +206,16 @@ def firewalld(lab: Lab) -> str:
     # firewalld finishes saving even if the command has timed out, so look at its files.
     zones = "/etc/firewalld/zones"
     is_saved = f"grep -q 7703 {zones}/public.xml && grep -qF cube+ {zones}/trusted.xml"
-    for script in (f"{is_saved} || {{ {OPEN_FIREWALLD}; }}", "firewall-cmd --reload"):
-        lab.on_all(partial(run, script))
-        eventually(partial(_check_all, lab))
+    lab.on_all(partial(run, f"{is_saved} || {{ {OPEN_FIREWALLD}; }}"))
+    eventually(partial(_check_all, lab))
+    # `firewall-cmd --reload` times out, and `systemctl reload` does not wait. The reload is over
+    # when a port that was not saved is gone.
+    rules = "nft list table inet firewalld"
+    lab.on_all(partial(run, f"firewall-cmd --add-port=9998/tcp; {rules} | grep 'dport 9998'"))
+    lab.on_all(lambda host: host.run("systemctl reload firewalld"))
+    is_reloaded = f"test $({rules} | grep -c 'dport 9998') = 0 && firewall-cmd --state"
+    lab.on_all(partial(run, f"{rules} | grep 7703 && {is_reloaded}"))
+    eventually(partial(_check_all, lab))
     for host in lab.hosts:
         _check_firewalld_blocks(lab, host)
     return f"firewalld {lab.hosts[0].run('firewall-cmd --version')} was started and reloaded"
