@@ -36,7 +36,7 @@ from cube.manager.autoscale_loop import AutoscaleLoop
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
-from cube.model.cluster import ClusterState, NodeFacts
+from cube.model.cluster import ClusterState, NodeFacts, nodes_by_member
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -322,9 +322,8 @@ class Node:
 
     def leader(self) -> ClusterNode | None:
         """Return the leader's node, or None if there is no leader or it has not registered yet."""
-        leader = self.log.status().leader
-        nodes = self._feed.state.nodes.values()
-        return next((node for node in nodes if node.facts.member == leader), None)
+        nodes = nodes_by_member(self._feed.state.nodes).get(self.log.status().leader or "")
+        return nodes[0] if nodes else None
 
     def leader_http(self) -> str | None:
         leader = self.leader()

@@ -20,6 +20,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.config import Config
 from cube.host import entropy
 from cube.host.file_disk import FileDisk
+from cube.model.cluster import nodes_by_member
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
@@ -186,8 +187,8 @@ class NodeTrust:
         return self._state().trust.is_removed(node_id)
 
     def expected_id(self, address: str) -> NodeId | None:
-        nodes = self._state().nodes.values()
-        return next((node.id for node in nodes if node.facts.member == address), None)
+        nodes = nodes_by_member(self._state().nodes).get(address)
+        return nodes[0].id if nodes else None
 
     def ca_fingerprint(self) -> str:
         """Return the fingerprint of the cluster's CA, or "" if this node has no cluster yet."""

@@ -13,8 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from cube.asyncutil.timeouts import within
 from cube.cluster.core.following import PACE_MS, Result, Source, Sources, pace_ms_for
 from cube.cluster.state_feed import StateFeed
-from cube.model.cluster import Node
-from cube.model.derived import once_per_change
+from cube.model.cluster import nodes_by_member
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
@@ -38,14 +37,6 @@ VOTER_INTERVALS = 20
 LEADERLESS_MS = 2_000
 
 _log = logging.getLogger(__name__)
-
-
-@once_per_change
-def _by_member_name(nodes: Mapping[NodeId, Node]) -> dict[str, list[Node]]:
-    found: dict[str, list[Node]] = {}
-    for node in nodes.values():
-        found.setdefault(node.facts.member, []).append(node)
-    return found
 
 
 class LogFollower:
@@ -172,7 +163,7 @@ class LogFollower:
         states = self._gossip_states()
         sources: dict[str, Source] = {}
         nodes = self._feed.state.nodes
-        by_member = _by_member_name(nodes)
+        by_member = nodes_by_member(nodes)
         voter_nodes = [node for voter in sorted(voters) for node in by_member.get(voter, ())]
         follows_voter = self._is_source_current and any(
             node.facts.http_address == self.source for node in voter_nodes

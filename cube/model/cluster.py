@@ -7,7 +7,7 @@ response to a report from the node concerned.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 import immutables
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from cube.model.autoscaling import ScaleDecision
 from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
+from cube.model.derived import once_per_change
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.references import digest_in
 from cube.model.images.repository import Repository, split_own
@@ -526,6 +527,15 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         The result may be negative if the node's total capacity has decreased.
         """
         return node.facts.capacity - self.reserved.get(node.id, NOTHING)
+
+
+@once_per_change
+def nodes_by_member(nodes: Mapping[NodeId, Node]) -> dict[str, list[Node]]:
+    """Group the nodes by their Raft member name. The caller must not modify the result."""
+    found: dict[str, list[Node]] = {}
+    for node in nodes.values():
+        found.setdefault(node.facts.member, []).append(node)
+    return found
 
 
 def in_mesh(settings: ClusterSettings, node: Node) -> bool:

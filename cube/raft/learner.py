@@ -5,8 +5,8 @@ polls a voter over HTTP and passes the responses to take(). The responses contai
 entries, so a learner never discards an entry, except for uncommitted entries from its time as a
 voter. A learner sends no acknowledgements and does not count towards a quorum.
 
-The responses also name the leader. A learner stays connected to the leader and forwards proposals
-to it, like a follower.
+The responses also name the leader. A learner connects to the leader and forwards proposals to it,
+like a follower.
 
 A voter that has lost contact with the leader may fetch the log too, since it may have been removed
 without being notified. This is safe because committed entries cannot contradict the voter's votes
@@ -148,7 +148,7 @@ class Learner:
         member.set_leader(leader, is_in_contact=has_leader and office.is_current)
 
     def step(self, *, needs_leader: bool) -> None:
-        """Keep a learner connected to the leader.
+        """Maintain a learner's connection to the leader.
 
         Forget the leader if no recent response has confirmed that it still leads. In a large
         cluster, connect only when a command `needs_leader`. If hundreds of learners dialled a new

@@ -1,10 +1,9 @@
 """Run many lightweight nodes in one process, for `scripts/bench nodes --light`.
 
 To the cluster, each of them looks like an idle agent. It joins with a token and gets its own
-certificate. It then gossips, sends heartbeats, fetches the log and connects to the leader, all
-with the agent's own code. It has no API and no drivers, sends no state digests, gossips less
-often, and does not sync its files. Only the first node in a process applies the log, and the
-others read that state.
+certificate. It then registers, gossips, sends heartbeats and fetches the log, all with the agent's
+own code. It has no API and no drivers, sends no state digests, gossips less often, and does not
+sync its files. Only the first node in a process applies the log, and the others read that state.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ class PeerTls(Protocol):
     """A provider of TLS contexts and peer identities for the Raft transport.
 
     These methods must not block, because the Raft thread calls them whenever two members connect
-    and during recheck_peers(). Other threads may replace the underlying values but must never
+    and after recheck_peers(). Other threads may replace the underlying values but must never
     mutate them.
 
     Never modify a context after returning it: OpenSSL crashes if the Raft thread creates a

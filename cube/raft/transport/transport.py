@@ -102,6 +102,7 @@ class PeerTransport:
         self._inbound: dict[str, Inbound] = {}
         self._unauthenticated: dict[Inbound, None] = {}  # in order of arrival
         self._unflushed: list[Link] = []
+        self._must_recheck = False
         self._handshake_s = 0.0  # time spent on handshakes in this loop iteration
         self.refusals = 0  # number of connections rejected since startup
         # rate-limits log messages about rejected connections
@@ -216,7 +217,14 @@ class PeerTransport:
             self._drop(link)
 
     def recheck_peers(self) -> None:
-        """Close the connections of peers that would no longer be accepted."""
+        """Make the next on_tick() close the connections of peers that are no longer accepted.
+
+        Requests are combined, because every joining node causes one. A check of hundreds of
+        connections for each request would delay the leader's heartbeats.
+        """
+        self._must_recheck = True
+
+    def _close_rejected_peers(self) -> None:
         for inbound in [*self._inbound.values(), *self._unauthenticated]:
             if not self._is_still_admitted(inbound):
                 inbound.close()
@@ -305,6 +313,9 @@ class PeerTransport:
 
     def on_tick(self, now: float) -> None:
         self._handshake_s = 0.0
+        if self._must_recheck:
+            self._must_recheck = False
+            self._close_rejected_peers()
         for link in self._links_to_dial():
             link.on_tick(now)
         for stranger in [s for s in self._unauthenticated if now >= s.hello_deadline]:

@@ -213,6 +213,28 @@ async def test_voter_whose_data_was_erased_cannot_rejoin_at_its_old_address(
     assert log.status().applied_index <= 1
 
 
+async def test_burst_of_trust_changes_checks_each_connection_once(
+    cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = await cluster.found(2)
+    assert isinstance(leader, PySyncObjLog)
+    link, checked = await link_up(cluster, 0, 1), list[object]()
+
+    def is_admitted(connection: object) -> bool:
+        checked.append(connection)
+        return True
+
+    def request_rechecks(node: RaftNode) -> None:
+        for _ in range(20):
+            node.transport.recheck_peers()
+
+    monkeypatch.setattr(node_of(cluster, 0).transport, "_is_still_admitted", is_admitted)
+    leader._thread.call(request_rechecks)
+    await propose_until_committed(leader, b"after the checks")
+    await until(lambda: link in checked)
+    assert checked.count(link) == 1
+
+
 async def test_removed_node_is_disconnected_immediately(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     await leader.remove_voter(cluster.addresses[2], PROPOSE_MS)
