@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
 import click
 
 from cube.cli.backup_time import diverged_warnings, restore_hints
@@ -9,7 +11,7 @@ from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.exits import FAILED, USAGE, CommandError, clean
+from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
@@ -216,7 +218,18 @@ def node_rm(
     if consequences and (compromised or view.status != "ready"):
         confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, view.id) if compromised else []
-    changed = client.remove_node(name, compromised=is_forced)
+    try:
+        changed = client.remove_node(name, compromised=is_forced)
+    except ApiProblem as problem:
+        is_too_early = compromised and not is_forced and view.status not in ("down", "left")
+        if not is_too_early or problem.status != HTTPStatus.CONFLICT:
+            raise
+        raise CommandError(
+            CONFLICT,
+            f"{view.name} was not removed and still has access: {problem}",
+            "a running node can be removed only after the upgrade from 0.2.0 is complete",
+            "turn its host off or disconnect it, wait until it is down, and run this again",
+        ) from problem
     print_json_result(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
