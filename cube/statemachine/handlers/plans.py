@@ -173,6 +173,8 @@ class _GroupPlacer:
             return None
         if job.cron is not None:  # A cron job has no tasks of its own; only its runs do.
             return None
+        if job.one_off is not None:  # Its only task is created by StartOneOff.
+            return None
         if job.version != version:
             deployment = job.deployment
             if deployment is None or not version or deployment.from_version != version:

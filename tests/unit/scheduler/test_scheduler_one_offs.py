@@ -12,7 +12,7 @@ from cube.model import levels
 from cube.model.ids import TaskId
 from cube.model.job import DriverName, MountSpec, MountType, PortSpec
 from cube.model.lifecycle import Desired
-from cube.model.outcome import Outcome, Rejected, RejectReason
+from cube.model.outcome import Outcome, PlanApplied, Rejected, RejectReason
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.task import Task
 from cube.scheduler.one_offs import node_for
@@ -143,3 +143,16 @@ def test_one_off_needs_feature_level_4() -> None:
     cluster = shop()
     older = msgspec.structs.replace(cluster.state, level=3)
     assert isinstance(levels.usable(older, order(cluster)), str)
+
+
+def test_plan_cannot_add_a_task_to_a_one_off() -> None:
+    cluster = shop()
+    task = start(cluster)
+    tasks = dict(cluster.state.tasks)
+    placement = c.GroupPlacement(task.job_id, version=1, group="db", slots=(2,), node_at=(0,))
+    outcome = cluster.do(
+        c.ApplyPlan(term=cluster.term, seed="s", nodes=(task.node_id,), placements=(placement,))
+    )
+    assert isinstance(outcome, PlanApplied)
+    assert [refusal.code for refusal in outcome.refused] == ["job_changed"]
+    assert dict(cluster.state.tasks) == tasks
