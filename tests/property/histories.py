@@ -46,6 +46,7 @@ from cube.model.storage import standbys as sb
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.volume_sets import sets_on
+from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
 from tests.support.builders import facts, group, job
 
@@ -737,6 +738,9 @@ def histories(draw: st.DrawFn, size: int = 30) -> list[c.Entry]:
         id_ = CommandId(f"c{draw(st.integers(1, index)) if repeated else index}")
         at_ms = 1000 + draw(st.integers(-500, 5_000)) + 10 * index
         term = draw(st.sampled_from([1, 1, 1, 1, 2]))
+        if isinstance(body, c.CorrectTime):  # As the leader does, list the jobs that ran early.
+            decided = jobs_that_ran_early(state.jobs.values(), at_ms)
+            body = c.CorrectTime(body.term, body.ahead_ms, decided)
         entries.append(c.Entry(index, term, at_ms, c.Command(id_, body)))
         state = apply(state, entries[-1]).state
     return entries
