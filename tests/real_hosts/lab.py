@@ -14,7 +14,7 @@ import subprocess
 import time
 import zlib
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,10 @@ from tests.real_hosts.disk import HOSTS_MAX, ROUTER, address_of, mac_of
 
 TIMEOUT_S = 600  # for one command or condition; an emulated host is tens of times slower
 BOOT_TIMEOUT_S = 1800
+KVM_TRIAL_TIMEOUT_S = 30  # with KVM, a kernel starts in a second or two
 POLL_INTERVAL_S = 3
 MEMORY_MIB = 2048
+MACHINE_OPTIONS = ("-nodefaults", "-machine", "q35", "-cpu", "Nehalem", "-display", "none")
 KERNEL_OPTIONS = (
     "root=/dev/vda rw console=ttyS0 quiet mitigations=off nokaslr nowatchdog cryptomgr.notests"
 )
@@ -63,12 +65,28 @@ def _run(*argv: str | Path, data: bytes = b"") -> str:
     return done.stdout.decode(errors="replace").strip()
 
 
+def boots_with_kvm(kernel: Path, timeout_s: float = KVM_TRIAL_TIMEOUT_S) -> bool:
+    """Return True if KVM can run `kernel` up to the point where it mounts the root file system.
+
+    Some virtual machines have /dev/kvm although they cannot run a guest. QEMU then pauses the guest
+    instead of exiting.
+    """
+    argv = ["qemu-system-x86_64", "-accel", "kvm", *MACHINE_OPTIONS, "-kernel", str(kernel)]
+    argv += ["-append", "console=ttyS0 panic=-1", "-no-reboot", "-serial", "stdio"]
+    try:
+        done = subprocess.run(argv, input=b"", capture_output=True, timeout=timeout_s, check=False)
+    except subprocess.TimeoutExpired:
+        return False
+    return b"Unable to mount root fs" in done.stdout
+
+
 class Lab:
     """Three hosts, and a laptop on their network that runs `program` without emulation."""
 
     def __init__(self, directory: Path, program: Path) -> None:
         self.directory = directory
         self.program = program
+        self.has_kvm = False  # set by start()
         self.hosts = [Host(self, number) for number in range(1, HOSTS_MAX + 1)]
         self._namespace = Path(f"/run/netns/cube-vm-{zlib.crc32(bytes(directory))}")
         self.enter = ("nsenter", f"--net={self._namespace}")
@@ -88,8 +106,9 @@ class Lab:
         return list(json.loads(self.cube(*arguments, "-o", "json"))["items"])
 
     def on_all(self, action: Callable[[Host], object]) -> None:
-        with ThreadPoolExecutor(len(self.hosts)) as pool:
-            list(pool.map(action, self.hosts))
+        # Unlike ThreadPoolExecutor, this pool does not wait for its threads after an interrupt.
+        with ThreadPool(len(self.hosts)) as pool:
+            pool.map(action, self.hosts)
 
     def start(self, disk: Path) -> None:
         """Create and boot the hosts that are not running yet."""
@@ -102,6 +121,7 @@ class Lab:
                 lines.append(f"tuntap add {host.name} mode tap")
                 lines.append(f"link set {host.name} master lan up")
             self.outside("ip", "-batch", "-", data="\n".join(lines).encode())
+        self.has_kvm = boots_with_kvm(disk / "vmlinuz")
         for host in self.hosts:
             host.create(disk)
         self.on_all(Host.boot)
@@ -177,17 +197,14 @@ class Host:
 
     def _qemu_options(self) -> list[str]:
         here, kernel = self._directory, f"{KERNEL_OPTIONS} systemd.hostname={self.name}"
-        has_kvm = os.access("/dev/kvm", os.W_OK)
+        has_kvm = self._lab.has_kvm
         bogomips = re.search(r"bogomips\s*: ([\d.]+)", Path("/proc/cpuinfo").read_text())
         if bogomips and not has_kvm:
             # On a busy machine the guest calibrates its clock wrongly, and systemd then freezes.
             kernel += f" no_timer_check tsc=reliable tsc_early_khz={float(bogomips[1]) * 500:.0f}"
         options = [
-            ("machine", "q35"),
             ("accel", "kvm" if has_kvm else "tcg,tb-size=1024"),
-            ("cpu", "Nehalem"),
             ("m", MEMORY_MIB),
-            ("display", "none"),
             ("pidfile", here / "pid"),
             ("kernel", here / "vmlinuz"),
             ("initrd", here / "initrd"),
@@ -199,4 +216,4 @@ class Host:
             ("device", f"virtio-net-pci,netdev=lan,romfile=,mac={self._mac}"),
         ]
         words = [word for name, value in options for word in (f"-{name}", str(value))]
-        return ["-nodefaults", "-daemonize", *words]
+        return [*MACHINE_OPTIONS, "-daemonize", *words]
