@@ -26,7 +26,7 @@ class GroupTally(msgspec.Struct):
     `troubled` counts tasks that are unhealthy or were restarted or rescheduled. `out_of_memory`
     counts running tasks in which the kernel has killed processes for lack of memory. `slots` and
     `versions` count tasks per slot and per version. Tallies share these two dicts, so never mutate
-    them.
+    them. `last_slot` is the highest key of `slots`, which the scheduler needs for every plan.
     """
 
     tasks: int = 0
@@ -37,10 +37,11 @@ class GroupTally(msgspec.Struct):
     out_of_memory: int = 0
     slots: dict[int, int] = {}
     versions: dict[int, int] = {}
+    last_slot: int = -1
 
     def has_one_task_per_slot(self, count: int) -> bool:
         """Return True if all tasks are live and occupy distinct slots numbered below `count`."""
-        return not self.off and len(self.slots) == self.tasks and max(self.slots) < count
+        return not self.off and len(self.slots) == self.tasks and self.last_slot < count
 
     def count(self, task: Task, by: int) -> None:
         """Add the task to the counts if `by` is 1, or subtract it if `by` is -1."""
@@ -88,6 +89,7 @@ def _tally_of_group(tasks: list[Task]) -> GroupTally:
         out_of_memory=sum([task.oom_kills > 0 for task in running]),
         slots=dict(Counter([task.slot for task in tasks])),
         versions=dict(Counter([task.version for task in tasks])),
+        last_slot=max([task.slot for task in tasks]),
     )
 
 
@@ -101,8 +103,9 @@ def tally_after(before: JobTally, changes: Iterable[Change]) -> JobTally:
         builder = builders.get(task.group)
         if builder is None:
             builder = builders[task.group] = _TallyBuilder(after.get(task.group))
-            after[task.group] = builder.tally
         builder.take(old, new)
+    for name, builder in builders.items():
+        after[name] = builder.finish()
     return {name: tally for name, tally in after.items() if tally.tasks}
 
 
@@ -110,12 +113,12 @@ class _TallyBuilder:
     """A builder for an updated tally that copies the shared dicts on first write."""
 
     def __init__(self, before: GroupTally | None) -> None:
-        self.tally = GroupTally() if before is None else msgspec.structs.replace(before)
+        self._tally = GroupTally() if before is None else msgspec.structs.replace(before)
         self._slots: dict[int, int] | None = None
         self._versions: dict[int, int] | None = None
 
     def take(self, old: Task | None, new: Task | None) -> None:
-        tally = self.tally
+        tally = self._tally
         for task, by in ((old, -1), (new, 1)):
             if task is not None:
                 tally.count(task, by)
@@ -128,6 +131,11 @@ class _TallyBuilder:
             if task is not None:
                 _add(self._slots, task.slot, by)
                 _add(self._versions, task.version, by)
+
+    def finish(self) -> GroupTally:
+        if self._slots is not None:
+            self._tally.last_slot = max(self._slots, default=-1)
+        return self._tally
 
 
 def _add(counts: dict[int, int], key: int, by: int) -> None:

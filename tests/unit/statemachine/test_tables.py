@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.tally import tally_of
+from cube.model.tally import tally_after, tally_of
 from cube.model.task_ids import JobTaskIds, TaskIdSet
 from cube.statemachine.tables import JobIds, NodeIds
 from tests.support.builders import Machine, group, job
@@ -87,6 +87,15 @@ def test_older_state_keeps_its_task_counts_after_later_changes() -> None:
     for state in states:
         assert state.tally_of_job(x.id) == tally_of(state.tasks_of_job(x.id))
     assert [len(state.tally_of_job(x.id)["g"].slots) for state in states] == [2, 3, 3]
+
+
+def test_removing_the_highest_slot_lets_the_tasks_fit_a_smaller_count() -> None:
+    machine = Machine("a")
+    tasks = machine.running(job("x", {"g": group(count=3)}), "a", "a", "a")
+    before = tally_of(tasks)
+    after = tally_after(before, [(max(tasks, key=lambda task: task.slot), None)])
+    assert [before["g"].has_one_task_per_slot(count) for count in (2, 3)] == [False, True]
+    assert [after["g"].has_one_task_per_slot(count) for count in (1, 2)] == [False, True]
 
 
 def test_task_id_sets_are_equal_regardless_of_order() -> None:
