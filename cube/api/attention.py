@@ -25,8 +25,8 @@ from cube.model.diagnostics.wording import reworded
 from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, Topic
 from cube.model.ids import JobId, NodeId
 from cube.model.job import JobType
-from cube.model.launch import DISK_FACT, DISK_SHORT
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.sessions import one_line
 from cube.model.storage.operations import OperationKind
 from cube.model.task import Task

@@ -241,8 +241,6 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 
 # Names of driver attributes that other parts of Cube rely on.
 ROOT_FACT = "root"  # the directory that holds the data written by the driver's tasks
-# reported when there is too little disk space for more tasks
-DISK_FACT, DISK_SHORT = "disk", "short"
 # A node attribute that is set when the node's copy of the cluster state differs from other nodes'
 # copies or was replaced. The value is "differs", "disputed" or "replaced" (see
 # cube.statemachine.divergence), followed by a log index.

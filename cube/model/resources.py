@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+# The attribute and value that a driver reports when there is too little disk space for more tasks.
+DISK_FACT, DISK_SHORT = "disk", "short"
+
 
 class Resources(msgspec.Struct, frozen=True, gc=False):
     """An amount of CPU (in millicores), memory and disk (both in bytes).

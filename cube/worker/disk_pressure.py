@@ -7,7 +7,8 @@ from collections.abc import Callable
 import msgspec
 
 from cube.images.core.disk import LowSpaceDetector
-from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
+from cube.model.launch import ROOT_FACT, DriverInfo
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.units import format_size
 
 

@@ -8,8 +8,9 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import once_per_object
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import NodeId
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.restarts import restarting
 from cube.model.task import Task
 from cube.model.units import plural

@@ -16,10 +16,10 @@ from cube.model.cluster import ClusterState, Job, Node, NodeFacts, port_key
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Constraint, GroupSpec, JobType, Operator
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
-from cube.model.resources import Resources
+from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from cube.model.security.privileges import ALLOW, AS_USER, allow_setting
 from cube.model.task import Task
 from cube.model.units import exact_size, format_cores

@@ -11,8 +11,9 @@ import msgspec
 from cube.model import commands as c
 from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from tests.fakes.served import read, served
 from tests.support.builders import TERM
 from tests.support.command_line import cube

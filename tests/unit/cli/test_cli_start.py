@@ -30,7 +30,7 @@ import sys, json
 from cube.cli.root import run
 for line in sys.argv[1:]:
     code = run(line.split())
-    print(json.dumps([line, code, sorted(m.partition(".")[0] for m in sys.modules)]), file=sys.stderr)
+    print(json.dumps([line, code, sorted(sys.modules)]), file=sys.stderr)
 """
 
 
@@ -75,6 +75,14 @@ def test_client_commands_import_no_heavy_modules() -> None:
     ):
         assert code == (0 if line == "--help" else 7), line
         assert HEAVY & names == set(), line
+
+
+@pytest.mark.parametrize("line", ["ps", "node ls", "logs x", "cluster settings", "token ls"])
+def test_listing_commands_do_not_import_the_replicated_state(line: str) -> None:
+    """The types of the state and the log add a quarter to the time that such a command takes."""
+    [(_, code, names)] = modules(line)
+    assert code == 7
+    assert {"cube.model.cluster", "cube.model.commands"} & names == set()
 
 
 def test_version_command_does_not_import_the_http_client() -> None:

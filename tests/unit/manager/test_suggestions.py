@@ -18,9 +18,9 @@ from cube.model.job import (
     Placement,
     PortSpec,
 )
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus
-from cube.model.resources import Resources
+from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.property.test_remedy_properties import check
 from tests.support.builders import GIB, facts, group, job

@@ -6,7 +6,8 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.job import DriverName
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.launch import DriverInfo
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.scheduler.why.nodes import explain_silent, silent_drivers
 from tests.fakes.scheduler_cluster import Cluster, web
 

@@ -8,7 +8,8 @@ import pytest
 from cube.host import machine
 from cube.images.core.disk import LowSpaceDetector
 from cube.model import commands as c
-from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
+from cube.model.launch import ROOT_FACT, DriverInfo
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.scheduler.why.explain import explain
 from cube.worker.disk_pressure import DiskPressure
 from tests.support.builders import World, job_spec, node_facts

@@ -19,7 +19,6 @@ from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, NoAgent
-from cube.model.levels import OWNERSHIP
 from cube.model.units import plural
 from cube.model.views.cluster import CaView
 
@@ -129,6 +128,8 @@ def rotate_after_theft(
     settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
 ) -> None:
     """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
+    from cube.model.levels import OWNERSHIP
+
     keep = None
     if settings.credentials.token:  # a cluster started with --insecure has no tokens
         note(f"if this command is interrupted: {THEFT_COMMAND}")

@@ -14,7 +14,6 @@ from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import age, note, out, print_json_result
 from cube.client.client import Client
 from cube.client.clustertime import now
-from cube.model.levels import OWNERSHIP
 from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
@@ -56,6 +55,8 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
 
 def revoke_others(client: Client, keep: Sequence[str]) -> None:
     """Remove all API tokens except those in `keep`, which must include the caller's token."""
+    from cube.model.levels import OWNERSHIP
+
     if client.settings().feature_level >= OWNERSHIP:
         client.revoke_tokens(keep)
         return

@@ -15,8 +15,7 @@ from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.launch import DISK_FACT, DISK_SHORT
-from cube.model.levels import KEPT_DATA, OWNERSHIP
+from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
 
@@ -199,6 +198,7 @@ def node_rm(
     """
     from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
     from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
+    from cube.model.levels import OWNERSHIP
 
     if keep_tokens and not compromised:
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
@@ -254,6 +254,8 @@ def node_rm(
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the volumes that would be lost with a node."""
+    from cube.model.levels import KEPT_DATA
+
     volumes = [volume for volume in client.volumes() if volume.node_id == node.id]
     owners = [f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}" for volume in volumes]
     if not owners:
