@@ -7,6 +7,7 @@ Packages are only unpacked, which takes seconds. The file systems are cached in 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import io
 import re
@@ -84,14 +85,18 @@ def _cached(name: str) -> Path:
     recipe = b"".join(path.read_bytes() for path in (Path(__file__), REQUIREMENTS, ENTRYPOINT))
     cache = Path.home() / ".cache" / "cube-tests" / hashlib.sha256(recipe).hexdigest()[:12]
     archive = cache / f"{name.replace('/', '-').replace(':', '-')}.tar"
-    if not archive.exists():
-        cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory() as work:
+    if archive.exists():
+        return archive
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / "lock").open("w") as lock, tempfile.TemporaryDirectory() as work:
+        # Parallel tests share the cache, and concurrent runs of apt corrupt its package lists.
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not archive.exists():
             tree = Path(work, "tree")
             _unpack(IMAGES[name].packages, Path(work), tree, cache / "lists")
             _configure(name, tree)
             _run("tar", "-cf", f"{archive}.new", "-C", tree, ".")
-        Path(f"{archive}.new").rename(archive)
+            Path(f"{archive}.new").rename(archive)
     return archive
 
 
