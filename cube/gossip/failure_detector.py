@@ -11,6 +11,7 @@ the suspicion within one period instead of many.
 from __future__ import annotations
 
 from cube.gossip.health import LocalHealth
+from cube.gossip.member import Member
 from cube.gossip.outbox import Outbox
 from cube.gossip.packets import Ack, Nack, Ping, PingRequest
 from cube.gossip.randomness import RandomSource
@@ -32,10 +33,20 @@ NACK_AFTER = 0.8
 class _Probe:
     """The state of the probe for the current probe period."""
 
-    __slots__ = ("asked", "ends_ms", "indirect_ms", "is_answered", "nacks", "sequence", "target")
+    __slots__ = (
+        "asked",
+        "ends_ms",
+        "incarnation",
+        "indirect_ms",
+        "is_answered",
+        "nacks",
+        "sequence",
+        "target",
+    )
 
-    def __init__(self, target: NodeId, sequence: int, indirect_ms: int, ends_ms: int) -> None:
-        self.target = target
+    def __init__(self, target: Member, sequence: int, indirect_ms: int, ends_ms: int) -> None:
+        self.target = target.node_id
+        self.incarnation = target.incarnation
         self.sequence = sequence
         self.indirect_ms = indirect_ms
         self.ends_ms = ends_ms
@@ -171,7 +182,7 @@ class FailureDetector:
         sequence = self._rng.getrandbits(SEQUENCE_BITS)
         indirect_ms = now_ms + self._health.scale(self._settings.probe_timeout_ms)
         self._next_ms = now_ms + self._health.scale(self._settings.probe_ms)
-        self._probe = _Probe(target, sequence, indirect_ms, self._next_ms)
+        self._probe = _Probe(self._roster.members[target], sequence, indirect_ms, self._next_ms)
         ping = Ping(self._roster.self_id, target, sequence)
         self._outbox.send(self._roster.members[target].address, ping, target)
 
@@ -198,7 +209,7 @@ class FailureDetector:
         # If the members asked to relay the ping did not respond either, this node may be at fault.
         asked = probe.asked or set()
         self._health.worsen(len(asked - probe.nacks) if asked else 1)
-        self._roster.suspect(now_ms, probe.target)
+        self._roster.suspect(now_ms, probe.target, probe.incarnation)
 
     def _check_relay_timeouts(self, now_ms: int) -> None:
         for sequence, relay in list(self._relays.items()):

@@ -104,10 +104,14 @@ class Roster:
                 # for each node that joins a large cluster.
                 self._rumours.forget(claim.node_id)
 
-    def suspect(self, now_ms: int, node_id: NodeId) -> None:
-        """Mark a member as suspect because it failed this node's own probe."""
+    def suspect(self, now_ms: int, node_id: NodeId, incarnation: int) -> None:
+        """Mark a member as suspect because it failed this node's own probe.
+
+        `incarnation` is the one that was probed. A member with a later one may have restarted since,
+        and cannot answer a ping that was sent while it was down.
+        """
         known = self.members.get(node_id)
-        if known is not None and known.is_live:
+        if known is not None and known.is_live and known.incarnation == incarnation:
             claim = msgspec.structs.replace(liveness_of(known), state=MemberState.SUSPECT)
             self._learn(now_ms, claim, self.self_id)
 

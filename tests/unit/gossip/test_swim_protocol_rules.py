@@ -573,3 +573,18 @@ def test_full_member_table_admits_a_new_member_only_by_evicting_a_dead_one(
     node.receive_rumours(claim("b", DEAD))
     node.receive_rumours(claim("x", ALIVE))
     assert [m.node_id for m in node.swim.members()] == ["a", "c", "me", "x"]
+
+
+@pytest.mark.parametrize("restart_after_ms", [0, S.probe_timeout_ms + S.tick_ms])
+@pytest.mark.parametrize("address", ["a:1", "moved:1"])
+def test_probe_sent_before_a_restart_does_not_accuse_the_restarted_member(
+    restart_after_ms: int, address: str
+) -> None:
+    node = SwimHarness("a")
+    node.until_ping()
+    node.go(restart_after_ms)
+    node.receive_rumours(Rumour(Member(nid("a"), address, BOOT + 5_000)))
+    node.go(S.probe_ms - restart_after_ms)
+    assert node.state("a") is ALIVE
+    node.go(3 * S.probe_ms)  # the next probe is meant for the new process
+    assert node.state("a") is not ALIVE
