@@ -46,6 +46,10 @@ from cube.model.views.tasks import TaskView
 from cube.scheduler.advice import start_failure_advice
 
 POLL_S = 0.1
+# Each poll takes CPU time from the agent, so a long rollout is polled less often: the interval grows
+# by POLL_S every POLL_GROWTH_S, which prolongs the wait by 2% at most.
+POLL_GROWTH_S = 5.0
+POLL_S_MAX = 0.5
 # Placement is usually immediate, so explain the delay if a task is still unplaced after this long.
 EXPLAIN_AFTER_S = 5.0
 NO_PROGRESS_S = 300.0  # give up if no task makes progress for this long
@@ -141,7 +145,8 @@ class Watch:
                 raise self._failed(f"{self._job} v{job.version} failed", tasks)
             self._note_progress(job, tasks)
             self._check_time(job, tasks)
-            time.sleep(POLL_S)
+            growth = max(1.0, (time.monotonic() - self._started_at) / POLL_GROWTH_S)
+            time.sleep(min(POLL_S * growth, POLL_S_MAX))
 
     def _is_over(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
         """Return True if the wait is over. Raise CommandError if the version has failed."""
