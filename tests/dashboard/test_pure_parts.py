@@ -16,10 +16,11 @@ from cube.statemachine.apply import apply
 from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
 from tests.releases import recording
+from tests.releases.supported import RELEASES
 from tests.support.builders import World
 
 pytestmark = [pytest.mark.root]
-LOG = next(Path(recording.__file__).parent.glob("*.log.xz"))
+LOG = RELEASES[-1].log
 
 
 def _events() -> list[dict[str, Any]]:

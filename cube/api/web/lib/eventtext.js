@@ -7,7 +7,7 @@ const JOB = {
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
   volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup", volume_failed_over: "runs on the standby copy of its volume",
-  autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have",
+  autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have", run_removed: "run was removed",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };
