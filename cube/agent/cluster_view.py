@@ -29,7 +29,6 @@ from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.path_faults import path_warnings
-from cube.model.diagnostics.unbound_tasks import unbound_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
 from cube.model.findings import Topic
@@ -283,7 +282,6 @@ class ClusterView:
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.DRIVERS: silent_drivers(state),
             Topic.NETWORK: self._network_warnings(state.nodes, state.settings),
-            Topic.PORTS: unbound_warnings(state),
             Topic.CA_ROTATION: [_rotation_warning(state)],
             Topic.CLOCKS: [clocks],
             Topic.RELEASES: [self._versions.of(state.nodes)],

@@ -91,10 +91,7 @@ class NodeNetworking:
         return "" if is_here else f"this node's Docker Engine is at {engine}, not on its host"
 
     def facts(self) -> Mesh:
-        """Return `mesh` updated with the current port conflicts and probe results.
-
-        The result also reports the tasks that have no secret MAC address.
-        """
+        """Return `mesh` updated with the current port conflicts and probe results."""
         taken = self._loop.ports_taken.items()
         users = sorted((port_key(port, protocol), user) for (protocol, port), user in taken)
         users = users[:PORTS_TAKEN_MAX]
@@ -103,17 +100,7 @@ class NodeNetworking:
             ports_taken=tuple(key for key, _ in users),
             port_users=tuple(user for _, user in users),
             path=self._probes.report,
-            unbound=self._network.unbound,
         )
-
-    async def _report_unbound_tasks(self) -> None:
-        """Notify the cluster whenever the set of tasks that lack a secret MAC address changes."""
-        real, reported = None, self.mesh.unbound
-        while True:
-            real = await self._loop.changed(real)
-            if self._network.unbound != reported:
-                reported = self._network.unbound
-                self._base.facts_changed.set()
 
     async def detect_capabilities(self) -> None:
         """Detect the host's network capabilities and update `mesh`.
@@ -196,7 +183,6 @@ class NodeNetworking:
             "names": self._resolver.run(),
             "ipv6_relay": self.held.relay_ipv6(host.restricts_published_ports),
             "path_probes": self._probes.run(),
-            "unbound_tasks": self._report_unbound_tasks(),
         }
         return {**own, **self._sites.loops(node)}
 

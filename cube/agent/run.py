@@ -17,6 +17,7 @@ from cube.agent.agent import Agent
 from cube.agent.cluster_view import ClusterView
 from cube.agent.drivers import TASKS_DIRECTORY, process_driver_notice
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
+from cube.agent.offline.old_data import refuse_old_data
 from cube.agent.offline.recovery import RAFT
 from cube.agent.runtime.diagnosis import keep_recent_log
 from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
@@ -75,6 +76,10 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
             "an empty or new directory for --data-dir",
         )
         return EXIT_USAGE
+    try:
+        refuse_old_data(Path(config.node.data_dir))
+    except Ended as error:
+        return _report_error(error)
     taken = _taken_ports(config)
     for where, flag, why in taken:
         print_fatal_error(

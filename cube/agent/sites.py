@@ -61,7 +61,6 @@ class NodeSites:
 
         return {
             "proxy": self.loop.run(),
-            "outdated_proxy": self.loop.replace_outdated(propose),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),

@@ -126,9 +126,7 @@ class Client(NotificationClient, VolumeClient):
     def create_token(
         self, role: str, lifetime: str | None, description: str, app: str = ""
     ) -> TokenMade:
-        body = {"role": role, "lifetime": lifetime, "description": description}
-        if app:  # older agents reject a request that has an "app" key
-            body["app"] = app
+        body = {"role": role, "lifetime": lifetime, "description": description, "app": app}
         return self._write_json("POST", "/v1/tokens", TokenMade, body)
 
     def apps(self) -> list[AppView]:

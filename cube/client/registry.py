@@ -96,11 +96,8 @@ class ClusterRegistry:
         self.transport = transport
 
     def check(self) -> None:
-        """Check that the agents have a registry and that the user may access it."""
+        """Check that the user may access the registry."""
         reply = self._ask("GET", "/v2/")
-        if reply.status == 404:
-            detail = "this cluster keeps no images: its agents are of an older release"
-            raise _problem(501, detail)
         if reply.status >= 400:
             raise reply.problem()
 

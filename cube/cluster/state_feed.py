@@ -22,7 +22,7 @@ from cube.model.commands import ApplyPlan, Body, Entry
 from cube.model.encoding.codec import decode_command
 from cube.model.errors import BadPacket, TooOld, Unavailable
 from cube.model.events import Event
-from cube.model.levels import LEVEL, too_old
+from cube.model.levels import check_level
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.ports.cluster import AppliedEvents
 from cube.statemachine import snapshot
@@ -245,8 +245,8 @@ class StateFeed:
             ) from error
         with self._writing:
             step = self._step(self.state, entry)
-            if step.state.level > LEVEL:
-                raise TooOld(too_old(step.state.level))
+            if step.state.cluster_id:
+                check_level(step.state.level)
             before, self.state = self.state, step.state
             if before.index // self.digest_every < index // self.digest_every:
                 self.milestones.append(Milestone(index - index % self.digest_every, before))

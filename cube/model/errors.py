@@ -61,7 +61,11 @@ class BadPacket(BadBytes):
 
 
 class TooOld(BadPacket):
-    """An error raised when the cluster uses features that this release lacks (see model.levels)."""
+    """An error raised when this release does not support the cluster's level (see model.levels)."""
+
+
+class DataTooOld(TooOld):
+    """An error raised for a state or log from below the oldest supported feature level."""
 
 
 class ConfigError(Exception):

@@ -51,7 +51,7 @@ class Topic(enum.StrEnum):
     VOLUME_BACKUPS = "volume_backups"
     DRIVERS = "drivers"
     NETWORK = "network"
-    PORTS = "ports"
+    PORTS = "ports"  # recorded only by release 0.3.0
     CA_ROTATION = "ca_rotation"
     CLOCKS = "clocks"
     RELEASES = "releases"

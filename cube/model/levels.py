@@ -20,136 +20,16 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
+from cube.model.errors import DataTooOld, TooOld
 from cube.model.restarts import AnnounceRestart
-from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.units import listed
 
 LEVEL = 4  # the highest feature level that this release supports
-# From this feature level on, RemoveNode waits for tasks with leases and keeps the records of
-# completed batch work. If mass-failure protection prevents a node from being marked as down, the
-# state also records when that protection began.
-CAREFUL_REMOVAL = 2
-# From this level on, volume records outlive their node and job, and stored values record whether
-# they were set manually.
-KEPT_DATA = 3
-# From this level on, the state machine checks ownership of application names, site host names and
-# the proxy's job.
-OWNERSHIP = 4
-# From this level on, the secrets of the backup repository can be stored.
-BACKUPS = 4
-# From this level on, volume records say whether a purge must keep the volume.
-PURGE = 4
-# From this level on, the nodes of a large cluster send heartbeats less often.
-STRETCHED_HEARTBEATS = 4
-# A node that supports this level keeps its failed attempts, whatever the cluster's level is.
-KEPT_FAILURES = 4
-# The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
-SINCE: dict[str, int] = {
-    "ApplyPlan.seen_index": 2,
-    "JobVersion.approved": 4,
-    "DockerOptions.new_privileges": 4,
-    "DockerOptions.post_start": 4,
-    "DockerOptions.pre_stop": 4,
-    "GroupSpec.depends_on_started": 4,
-    "Hook": 4,
-    "Autoscale": 4,
-    "AutoscaleGroup": 4,
-    "GroupSpec.autoscale": 4,
-    "Job.scaling": 4,
-    "ScaleDecision": 4,
-    "ScaleReason": 4,
-    "Firewall": 4,
-    "GroupSpec.ingress_image_port": 4,
-    "GroupSpec.ingress_tls": 4,
-    "GroupSpec.middlewares": 4,
-    "Middleware": 4,
-    "Task.image_port": 4,
-    "TaskReport.image_port": 4,
-    "GroupSpec.links": 4,
-    "GroupSpec.network_aliases": 4,
-    "GroupSpec.templates": 4,
-    "IngressSettings.trusted_proxies": 4,
-    "Mesh.path": 4,
-    "Mesh.unbound": 4,
-    "MountSpec.copy_to": 3,
-    "MountSpec.fs_type": 4,
-    "MountSpec.no_copy": 4,
-    "MountSpec.options": 4,
-    "MountSpec.options_secret": 4,
-    "MountSpec.subpath": 4,
-    "MountType.FILESYSTEM": 4,
-    "Job.one_off": 4,
-    "OneOff": 4,
-    "StartOneOff": 4,
-    "Task.one_off": 4,
-    "PathReport": 4,
-    "PortSpec.count": 4,
-    "GroupSpec.internal": 4,
-    "PurgeJob": 4,
-    "JobSpec.external": 4,
-    "Volume.is_external": 4,
-    "RelocateVolume": 3,
-    "RevokeTokens": 4,
-    "RemoveNode.compromised": 4,
-    "BeginCaRotation.compromised": 4,
-    "CaRotation.compromised": 4,
-    "TrustState.is_rotation_due": 4,
-    "SiteCertificate.thefts": 4,
-    "StoredVersion.is_exposed": 4,
-    "StoredVersion.origin": 3,
-    "Volume.lost_with": 3,
-    "App": 4,
-    "ChangeApp": 4,
-    "Snapshot.apps": 4,
-    "CreateToken.app": 4,
-    "RejectReason.FORBIDDEN": 4,
-    "TokenRecord.app": 4,
-    "AddNotifyTarget": 4,
-    "Finding": 4,
-    "FindingCode": 4,
-    "Notice": 4,
-    "Notifications": 4,
-    "NotifyTarget": 4,
-    "RecordDelivery": 4,
-    "RecordFindings": 4,
-    "RemoveNotifyTarget": 4,
-    "SendError": 4,
-    "SendFailure": 4,
-    "Snapshot.notifications": 4,
-    "AcknowledgeFailover": 4,
-    "AssignStandby": 4,
-    "DiscardedCopy": 4,
-    "EndStandby": 4,
-    "Failover": 4,
-    "FenceFailover": 4,
-    "RecordStandbyRound": 4,
-    "Standby": 4,
-    "StandbyCopy": 4,
-    "AdvanceVolumeOperation": 4,
-    "BackupRecord": 4,
-    "ChangeSettings.volumes": 4,
-    "ClusterSettings.volumes": 4,
-    "CheckStage": 4,
-    "ClaimRepository": 4,
-    "FailureCode": 4,
-    "RecordNewRepository": 4,
-    "RecordRepositoryCheck": 4,
-    "RepositoryCheck": 4,
-    "RepositoryClaim": 4,
-    "ForgetVolumeCopy": 4,
-    "JobSpec.volumes": 4,
-    "OperationKind": 4,
-    "OperationStep": 4,
-    "SetAsideCopy": 4,
-    "Snapshot.storage": 4,
-    "StartVolumeOperation": 4,
-    "Storage": 4,
-    "VolumeData": 4,
-    "VolumeFailure": 4,
-    "VolumeOperation": 4,
-    "VolumeOptions": 4,
-    "VolumeSettings": 4,
-}
+# The oldest release that can be upgraded to this one, and its level.
+OLDEST_RELEASE = "0.3.0"
+OLDEST_LEVEL = 4
+# The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
+SINCE: dict[str, int] = {}
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a
@@ -221,8 +101,6 @@ def usable(
     if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
     wanted = max((above[name] for name in features_used(body, above)), default=0)
-    if isinstance(body, c.StoreVersion) and body.name in BACKUP_SECRETS and state.level < BACKUPS:
-        wanted = max(wanted, BACKUPS)
     return _refusal(state, wanted) if wanted else body
 
 
@@ -262,12 +140,18 @@ def behind(state: ClusterState, level: int) -> list[str]:
     return sorted(node.name for node in state.nodes.values() if node.facts.level < level)
 
 
-def too_old(level: int, known: int = LEVEL) -> str:
-    """Return the error message for a Cube release that is too old for the cluster's feature level."""
-    return (
-        f"this version of Cube is too old for its cluster, which uses level {level}; this one knows "
-        f"{known}"
-    )
+def check_level(level: int) -> None:
+    """Raise TooOld or DataTooOld unless this release supports a cluster at this feature level."""
+    if level > LEVEL:
+        raise TooOld(
+            f"this version of Cube is too old for its cluster, which uses level {level}; this one "
+            f"knows {LEVEL}"
+        )
+    if level < OLDEST_LEVEL:
+        raise DataTooOld(
+            f"the data is in a format from before Cube {OLDEST_RELEASE} (level {level}), and must be "
+            f"upgraded with {OLDEST_RELEASE} first"
+        )
 
 
 def versions(node_versions: Iterable[tuple[str, str]]) -> str:

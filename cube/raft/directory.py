@@ -61,6 +61,9 @@ def open_journal(path: Path, header: SnapshotHeader | None, settings: RaftSettin
         # directory. The journal must not drop entries until that snapshot is durable.
         sync_directory(path.parent)
     continue_snapshot(journal, header, path)
+    if header is not None:
+        # Earlier entries may come from a release whose log a new member could no longer apply.
+        journal.trim_to(header.index)
     return journal
 
 

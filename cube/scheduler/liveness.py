@@ -36,7 +36,6 @@ import msgspec
 from cube.model.cluster import ClusterState, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
-from cube.model.levels import STRETCHED_HEARTBEATS
 from cube.model.lifecycle import BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
@@ -61,11 +60,8 @@ def stretch_for(node_count: int) -> int:
 
 
 def heartbeat_stretch(state: ClusterState) -> int:
-    """Return the factor by which nodes may lengthen the heartbeat interval in this cluster.
-
-    It is 1 as long as a node of an older release, which expects every heartbeat, could lead.
-    """
-    return stretch_for(len(state.nodes)) if state.level >= STRETCHED_HEARTBEATS else 1
+    """Return the factor by which nodes may lengthen the heartbeat interval in this cluster."""
+    return stretch_for(len(state.nodes))
 
 
 def heartbeat_stretch_of(state: ClusterState, node_id: NodeId) -> int:

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
-from cube.model.levels import usable
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
 from cube.model.storage.standbys import (
@@ -49,8 +48,7 @@ def next_change(
     node = state.nodes.get(node_id)
     if node is None or node.status is not NodeStatus.READY:
         return None
-    changes = _changes(state, node_id, now_ms, seed)
-    return next((one for one in changes if not isinstance(usable(state, one), str)), None)
+    return next(_changes(state, node_id, now_ms, seed), None)
 
 
 def _changes(

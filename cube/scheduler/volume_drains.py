@@ -13,7 +13,6 @@ from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DriverName, VolumeOptions
-from cube.model.levels import usable
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import (
     OperationKind,
@@ -124,8 +123,6 @@ def _move_of(
         target=target.id,
         for_drain=True,
     )
-    if isinstance(usable(state, request), str):
-        return None
     idle = msgspec.structs.replace(state.storage, operations=())
     return None if refusal(msgspec.structs.replace(state, storage=idle), request) else request
 

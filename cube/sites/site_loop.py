@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
 
 import msgspec
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import RestartTask
-from cube.model.errors import BadPacket, DriverFailed, OutcomeUnknown, Unavailable
+from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch
 from cube.model.network.ingress import INGRESS_JOB
@@ -55,7 +52,6 @@ class SiteLoop:
         `why_not` returns the reason why this node's containers cannot mount host directories, or ""
         if they can.
         """
-        self._node_id = node_id
         self._states = states
         self._proxy = proxy
         self._certificates = certificates
@@ -177,24 +173,6 @@ class SiteLoop:
             raise DriverFailed("no_directory", str(error), transient=True) from error
         user = launch.user or self._proxy.user
         return msgspec.structs.replace(launch, own_mounts=mounts, user=user)
-
-    async def replace_outdated(self, propose: Propose) -> None:
-        """Restart this node's proxy if an earlier release started it. Runs until cancelled.
-
-        Such a proxy runs as root and owns its directory. It serves its last configuration until it
-        is replaced.
-        """
-        await self._caught_up.wait()
-        restarted: set[TaskId] = set()
-        while True:
-            state = self._states.state
-            job = state.job_named(INGRESS_JOB) if self._proxy.is_outdated() else None
-            for task in () if job is None else state.tasks_of_job(job.id):
-                if task.node_id == self._node_id and task.serving and task.id not in restarted:
-                    with contextlib.suppress(Unavailable, OutcomeUnknown):
-                        _ = await propose(RestartTask(task.id), actor="node")
-                        restarted.add(task.id)
-            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:

@@ -14,7 +14,6 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.events import Event
-from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ChangeApp
@@ -113,7 +112,7 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         refused = apps.check_job(draft, body) or _check_specs_size(draft)
         outcome = refused or proxy_job.approve(draft, body) or outcome
     if isinstance(outcome, Rejected):
-        outcome = _shortened(outcome) if state.level >= OWNERSHIP else outcome
+        outcome = _shortened(outcome)
         events: tuple[Event, ...] = ()
         draft = Draft(state, entry.index, entry.term, now_ms)
     else:

@@ -25,10 +25,10 @@ from cube.model.cluster import (
 )
 from cube.model.encoding import codec
 from cube.model.encoding.content import default_of
-from cube.model.errors import BadPacket, TooOld
+from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.repository import Repository
-from cube.model.levels import LEVEL, too_old
+from cube.model.levels import check_level
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
@@ -176,13 +176,13 @@ def _sort_in_slices(
 def load(data: bytes) -> ClusterState:
     """Restore a state from the output of dump().
 
-    Raise TooOld if this version of Cube is too old for the state, and BadPacket if the data is
+    Raise TooOld if this release does not support the state's level, and BadPacket if the data is
     invalid.
     """
     try:
         snapshot = codec.decode(data, _DECODER)
     except BadPacket:
-        _check_level(codec.decode(data, _LEVEL_DECODER))
+        check_dump_level(data)
         raise
     _check_level(snapshot)
     tasks = [codec.decode_part(raw, _TASK_DECODER) for raw in snapshot.tasks]
@@ -229,15 +229,21 @@ def load(data: bytes) -> ClusterState:
 class _Level(msgspec.Struct, frozen=True):
     """The part of a snapshot that is readable regardless of which Cube release wrote it."""
 
+    cluster_id: str = ""
     level: int = 1
 
 
 _LEVEL_DECODER = msgspec.msgpack.Decoder(_Level)
 
 
+def check_dump_level(data: bytes) -> None:
+    """Raise TooOld unless this release supports the level of a dump. May raise BadPacket."""
+    _check_level(codec.decode(data, _LEVEL_DECODER))
+
+
 def _check_level(saved: _Level | Snapshot) -> None:
-    if saved.level > LEVEL:
-        raise TooOld(too_old(saved.level))
+    if saved.cluster_id or saved.level > 1:  # the state before InitCluster has no level yet
+        check_level(saved.level)
 
 
 def _volumes(volumes: list[Volume]) -> immutables.Map[JobId, immutables.Map[str, Volume]]:

@@ -203,39 +203,6 @@ def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Pat
     assert int(proxy.user.partition(":")[0]) > 0
 
 
-def test_symlinks_that_an_older_release_left_in_the_proxy_directory_are_not_followed(
-    tmp_path: Path,
-) -> None:
-    victim, old = tmp_path / "victim", tmp_path / "ingress"
-    victim.mkdir()
-    old.mkdir()
-    (victim / "file").write_text("kept")
-    (old / "caddy.json.new").symlink_to(victim / "file")
-    (old / "challenges").symlink_to(victim)
-    proxy = CaddyProxy(tmp_path)
-    assert proxy.is_outdated()
-    proxy.mounts(b"{}")
-    proxy.answer({"token": "answer"})
-    assert {path.name: path.read_text() for path in victim.iterdir()} == {"file": "kept"}
-    assert not proxy.is_outdated()
-
-
-async def test_private_keys_left_by_older_release_are_removed_once_new_proxy_is_serving(
-    caddy: CaddyProcess, tmp_path: Path
-) -> None:
-    [data] = tmp_path.iterdir()
-    (tmp_path / "victim").mkdir()
-    (tmp_path / "victim/file").touch()
-    (data / "ingress").mkdir()
-    (data / "ingress/caddy.json").write_text("private keys")
-    (data / "ingress/challenges").symlink_to(tmp_path / "victim")
-    caddy.kill()
-    await caddy.start()
-    assert await caddy.proxy.load(caddy.document(SITE)) == ""
-    assert sorted(os.listdir(data / "proxy")) == ["admin", "config"]
-    assert (tmp_path / "victim/file").exists()
-
-
 def test_proxy_directories_get_required_permissions_under_restrictive_umask(tmp_path: Path) -> None:
     proxy, before = CaddyProxy(tmp_path), os.umask(0o077)
     try:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import tomllib
+
 import pytest
 
 from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD
-from tests.e2e.harness import EXAMPLES, Node, TestCluster, task_identity, wait_for
-from tests.e2e.upgrades import following, released
+from tests.e2e.harness import EXAMPLES, ROOT, WAIT_S, Node, TestCluster, task_identity, wait_for
+from tests.e2e.upgrades import following, released, set_constant
 from tests.e2e.writer import Writer
 from tests.releases.supported import RELEASES, Release
+from tests.support.data_dirs import files_in
 
 pytestmark = pytest.mark.e2e
 
+RELEASE_0_2_0 = "69fd71c8edbbdc7d0858fb9ff7db205254203128"
 TURNED = """
 name = "turned"
 type = "service"
@@ -82,8 +86,49 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
     # version.
     n3.terminate()
     cluster.program = old
-    cluster.start(n3)
-    assert n3.process is not None
-    assert n3.process.wait(60) == EXIT_TOO_OLD
-    n3.process = None
+    assert exit_code(cluster.start(n3)) == EXIT_TOO_OLD
     assert "this version of Cube is too old for its cluster" in n3.log.read_text()
+
+
+def test_cluster_from_0_2_0_is_refused_until_0_3_0_has_converted_its_data(
+    cluster: TestCluster,
+) -> None:
+    """The test follows the advice in the refusal, and then adds nodes with empty logs."""
+    cluster.is_secure = True
+    cluster.program = released(RELEASE_0_2_0, cluster.directory / "oldest")
+    cluster.form(1)
+    [node] = cluster.nodes
+    node.call("POST", "/v1/jobs", tomllib.loads(TURNED))
+    [task] = cluster.serving("turned", 1)
+    between = released(RELEASES[0].commit, cluster.directory / "between")
+    set_constant(between, "model/levels.py", "SETTLED_MS", "100")
+
+    def check_refusal() -> None:
+        node.terminate()
+        before, cluster.program = files_in(node.directory), ROOT
+        node.log.unlink()
+        assert exit_code(cluster.start(node)) == EXIT_TOO_OLD
+        assert "snapshot_every = 2" in node.log.read_text()
+        assert files_in(node.directory) == before
+        cluster.program = between
+
+    check_refusal()
+    cluster.wait_ready(cluster.start(node))
+    cluster.wait_for("level 4", lambda: "auto (4)" in cluster.cube("cluster", "settings").stdout)
+    check_refusal()  # the log still begins with the entries of 0.2.0
+    cluster.environment["CUBE_RAFT_SNAPSHOT_EVERY"] = "2"
+    cluster.wait_ready(cluster.start(node))
+    cluster.wait_for("a snapshot", (node.directory / "raft" / "snapshot").exists)
+    node.terminate()
+    del cluster.environment["CUBE_RAFT_SNAPSHOT_EVERY"]
+    cluster.program = ROOT
+    cluster.wait_ready(cluster.start(node))
+    cluster.grow(3)
+    [seen] = cluster.serving("turned", 1, at=cluster.nodes[2])
+    assert task_identity(seen) == task_identity(task)
+
+
+def exit_code(node: Node) -> int:
+    assert node.process is not None
+    code, node.process = node.process.wait(WAIT_S), None
+    return code

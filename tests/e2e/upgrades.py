@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from cube.model.levels import LEVEL
 from tests.e2e.harness import ROOT
 
@@ -15,16 +17,13 @@ from tests.e2e.harness import ROOT
 def released(commit: str, directory: Path) -> Path:
     """Fill the directory with a runnable Cube from the given commit, and return the directory.
 
-    If the checkout lacks that commit, use the current code. The old and new versions then differ
-    only in their feature level.
+    Skip the test if the checkout lacks that commit.
     """
     found = subprocess.run(
         ["git", "archive", commit, "cube"], cwd=ROOT, capture_output=True, check=False
     )
     if found.returncode != 0:
-        print(f"commit {commit} is missing: git fetch --unshallow\n{found.stderr.decode()}")
-        _copy(directory)
-        return _compiled(directory)
+        pytest.skip(f"needs a git clone that has commit {commit[:8]}: git fetch --unshallow")
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", str(directory)], input=found.stdout, check=True)
     return _compiled(directory)
@@ -35,21 +34,22 @@ def following(directory: Path, feature: str, settled_ms: int) -> Path:
 
     `feature` names the feature that the new level introduces.
     """
-    _copy(directory)
+    shutil.copytree(ROOT / "cube", directory / "cube", ignore=shutil.ignore_patterns("__pycache__"))
     for file, name, value in (
         ("__init__.py", "__version__", '"99.0.0"'),
         ("model/levels.py", "LEVEL", f"{LEVEL + 1}"),
         ("model/levels.py", "SETTLED_MS", f'{settled_ms}; SINCE["{feature}"] = {LEVEL + 1}'),
     ):
-        path, line = directory / "cube" / file, rf"^{re.escape(name)} = .*$"
-        text, count = re.subn(line, f"{name} = {value}", path.read_text(), flags=re.MULTILINE)
-        assert count == 1, name
-        path.write_text(text)
+        set_constant(directory, file, name, value)
     return _compiled(directory)
 
 
-def _copy(directory: Path) -> None:
-    shutil.copytree(ROOT / "cube", directory / "cube", ignore=shutil.ignore_patterns("__pycache__"))
+def set_constant(directory: Path, file: str, name: str, value: str) -> None:
+    """Assign the expression `value` to a module's constant in a copy of Cube."""
+    path, line = directory / "cube" / file, rf"^{re.escape(name)} = .*$"
+    text, count = re.subn(line, f"{name} = {value}", path.read_text(), flags=re.MULTILINE)
+    assert count == 1, name
+    path.write_text(text)
 
 
 def _compiled(directory: Path) -> Path:

@@ -14,6 +14,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.outcome import Outcome, Rejected
 from cube.model.security.rotation import NodeKeyFacts, ca_id
 from cube.model.security.trust import NodeKeys, key_id
@@ -80,7 +81,7 @@ class World:
         self.secrets: dict[str, tuple[bytes, int]] = {}
         self.on_its_way: list[tuple[c.StoreVersion, bytes]] = []
         keys = NodeKeys(cluster_key=OLD_KEY, gossip_keys=(b"g" * 32,))
-        self.commit(c.InitCluster(ClusterId("cluster"), "test"))
+        self.commit(c.InitCluster(ClusterId("cluster"), "test", level=LEVEL))
         self.commit(
             c.InitTrust(
                 OLD_CA,

@@ -19,7 +19,6 @@ class FakeSiteProxy:
         self.serving = b""
         self.answers_to: dict[str, str] = {}
         self.loads = 0
-        self.outdated = False
         self.refusal = ""
         self.answers = True
         self._started = 0
@@ -32,9 +31,6 @@ class FakeSiteProxy:
     def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
         self.serving = self.serving or document
         return (MountSpec(MountType.BIND, "/run/cube", "/data/proxy/config", read_only=True),)
-
-    def is_outdated(self) -> bool:
-        return self.outdated
 
     def answer(self, challenges: Mapping[str, str]) -> None:
         self.answers_to = dict(challenges)

@@ -13,6 +13,7 @@ from cube.host.entropy import new_id
 from cube.host.system_clock import SystemClock
 from cube.model.commands import InitCluster, RegisterNode, SetNodeStatus
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
@@ -57,7 +58,7 @@ async def test_command_from_a_deposed_leader_is_rejected_because_its_term_is_sta
     term = old.status().term
     at_old = proposer(old)
     node = facts("n1")
-    await at_old.propose(InitCluster(ClusterId("c"), "c"))
+    await at_old.propose(InitCluster(ClusterId("c"), "c", level=LEVEL))
     await at_old.propose(RegisterNode(node))
     decided = SetNodeStatus(term, NodeId(node.id), NodeStatus.DOWN)
     cut = Partition(node_of(cluster, OLD))

@@ -6,7 +6,6 @@ Its services must find each other by name and stay reachable from outside the cl
 from __future__ import annotations
 
 import contextlib
-import json
 import shutil
 import socket
 import sys
@@ -16,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from cube.network.adapters.linux.network import RECORD_FILE
 from tests.faults.engines import CHECKOUT
 from tests.faults.networked import (
     INTERFACE,
@@ -290,26 +288,6 @@ def test_node_blocked_by_firewalld_is_identified_by_cube_status_and_cube_why(
     wait_for_web(shop)
 
 
-def test_cluster_status_warns_about_job_with_containers_from_older_release_until_job_is_restarted(
-    shop: Networked,
-) -> None:
-    """The test simulates release 0.2.0 by removing the `unbound` key from network.json."""
-    wait_for_web(shop)
-    assert "impersonate" not in shop.cube("status")
-    agent = shop.agents[2]
-    agent.kill()
-    path = agent.directory / RECORD_FILE
-    record = json.loads(path.read_text())
-    del record["unbound"]
-    path.write_text(json.dumps(record))
-    shop.start(agent)
-    shop.wait_ready(agent)
-    shop.wait_for("status names the job", lambda: "cube restart shop" in shop.cube("status"))
-    shop.cube("restart", "shop")
-    shop.wait_for("the warning is gone", lambda: "impersonate" not in shop.cube("status"))
-    wait_for_web(shop)
-
-
 def test_every_container_has_an_egress_filter_on_its_interface(shop: Networked) -> None:
     for container in wait_for_web(shop):
         assert "hook egress" in container.rules()
@@ -449,5 +427,6 @@ def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop:
     shop.run(3, "ip", "address", "del", "10.213.9.1/24", "dev", "eth0")
     shop.start(dead)
     shop.wait_ready(dead)
+    shop.wait_for("the leader has seen it return", lambda: shop.all_ready(3))
     shop.cube("scale", "shop/web=4")
     shop.wait_for("it has a task that finds db", lambda: len(set(shop.homes("web"))) == 3)

@@ -56,8 +56,6 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
                 case "take_down":
                     last = None
                     await network.take_down()
-                case "unbound":
-                    answer = network.unbound
                 case "mended":
                     answer = mended
                 case command if command.startswith("mac "):

@@ -469,25 +469,6 @@ def test_iptables_docker_user_chain_still_applies_if_the_agent_starts_after_dock
     until(lambda: lab.ask_udp("clients", lab.address(1), 8080).startswith("2t2 "))
 
 
-def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> None:
-    """Release 0.2.0 writes an nftables table that does not tie task IP addresses to MAC addresses.
-    That release also may not write network.json.
-    """
-    gate = lab.names(2).gateway
-    lab.nodes[1].send("unbound")
-    assert lab.nodes[1].answer() == []
-    lab.nodes[2].kill()
-    lab.run(2, "ip", "neigh", "flush", "dev", gate, "nud", "permanent")
-    lab.run(2, "nft", f"flush chain inet {gate} entry; delete set inet {gate} bound")
-    lab.run("2t2", "ip", "link", "set", "eth0", "address", "02:42:0a:d4:02:02")
-    lab.start(2)
-    lab.apply(2)
-    assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}
-    lab.nodes[2].send("unbound")
-    adopted = sorted(task.task_id for task in lab.cluster.plan(2).local_tasks)
-    assert lab.nodes[2].answer() == adopted != []
-
-
 def test_program_that_binds_the_port_of_a_stopped_resolver_receives_no_queries(lab: Lab) -> None:
     """A container in the host's network can bind port 53 while the agent restarts."""
     with lab.listening(1, "impostor", GATE1, 53), lab.resolving(2, "resolver", GATE2):

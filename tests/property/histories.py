@@ -701,7 +701,7 @@ def histories(draw: st.DrawFn, size: int = 30) -> list[c.Entry]:
 
     Command ids are occasionally repeated.
     """
-    first: list[c.Body] = [c.InitCluster(ClusterId("cluster"), "test"), c.RaiseLevel(LEVEL)]
+    first: list[c.Body] = [c.InitCluster(ClusterId("cluster"), "test", level=LEVEL)]
     first += [secret_s(b"one"), APP]
     first += [
         c.RegisterNode(

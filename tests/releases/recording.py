@@ -26,12 +26,12 @@ class History(msgspec.Struct):
     """A recorded log and the resulting state, with bytes encoded in hexadecimal.
 
     Each entry is (index, term, time, command). `digest` is the state digest reported by the release
-    that made the recording. It is empty if that release had no digests.
+    that made the recording.
     """
 
     entries: list[tuple[int, int, int, str]]
     dump: str
-    digest: str = ""
+    digest: str
 
     def replayed(self) -> ClusterState:
         state = ClusterState()

@@ -11,13 +11,9 @@ import pytest
 from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.images.core.image_gc import ImageRecord
-from cube.model.commands import Command, Noop
-from cube.model.encoding.codec import decode, encode_command
 from cube.model.encoding.saved_state import SavedHeader
-from cube.model.ids import CommandId
 from cube.model.job import JobType
 from cube.model.levels import LEVEL, SINCE
-from cube.model.security.audit import AuditNote
 from cube.model.security.trust import NodeKeys
 from cube.network.adapters.linux.network import Made
 from cube.raft.directory import MemberFile
@@ -28,23 +24,12 @@ from cube.trust.joining.record import NodeRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release
 
-# These log fields do not affect the cluster state. A node that ignores them only misses some
-# events.
-IGNORABLE_FIELDS = ("Command.notes",)
-# These messages belonged to the `[images] share` feature, whose route has been removed. A 0.2.0
-# node that calls the route gets an error and treats the peer as down. It tries the other nodes and
-# finally pulls the image itself.
-REMOVED_MESSAGES = ("FetchRequest", "Fetched", "Part")
-
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
 def test_wire_schema_stays_compatible_with_every_earlier_release(release: Release) -> None:
     old = release.schema()
     now = describe(LEVEL)
     added, broken = changes(old, now)
-    # If the name of a removed message is reused, the new type is compared in the usual way.
-    removed = set(REMOVED_MESSAGES) - now.structs.keys() - now.enums.keys()
-    broken = [name for name in broken if name.partition(".")[0] not in removed]
     assert not broken, (
         f"nodes of {release.version} read these otherwise: keep them, and add others: {broken}"
     )
@@ -57,9 +42,7 @@ def test_wire_schema_stays_compatible_with_every_earlier_release(release: Releas
     unnamed = {
         name: old.level + 1
         for name in added
-        if SINCE.get(name, 1) <= old.level
-        and name not in IGNORABLE_FIELDS
-        and name.partition(".")[0] not in ignorable
+        if SINCE.get(name, 1) <= old.level and name.partition(".")[0] not in ignorable
     }
     assert not unnamed, (
         f"nodes of {release.version} do not know these: set LEVEL to {old.level + 1} in "
@@ -88,17 +71,6 @@ def test_on_disk_formats_allow_unknown_fields_so_that_downgrades_work(
     kind: type[msgspec.Struct],
 ) -> None:
     assert not kind.__struct_config__.forbid_unknown_fields
-
-
-def test_release_0_2_0_can_decode_a_raft_command_that_carries_audit_notes() -> None:
-    class Old(msgspec.Struct, frozen=True, array_like=True):
-        id: str
-        body: Noop
-        actor: str = ""
-        digest: str = ""
-
-    command = Command(CommandId("x"), Noop(), "node", notes=(AuditNote(action="scale job"),))
-    assert decode(encode_command(command), msgspec.msgpack.Decoder(Old)) == Old("x", Noop(), "node")
 
 
 class Inner(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.security.trust import NodeKeys
 from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, write_member
@@ -24,7 +25,7 @@ TERM = 4
 LAST = 8
 
 
-def make_data_dir(path: Path, voters: int = 3) -> Path:
+def make_data_dir(path: Path, voters: int = 3, level: int = LEVEL) -> Path:
     """Create a data directory like the one that a killed agent leaves behind.
 
     The directory belongs to node n1 of a three-node cluster and contains the jobs `shop` and
@@ -49,7 +50,7 @@ def make_data_dir(path: Path, voters: int = 3) -> Path:
     journal = FileJournal(raft / "journal", fsync=False)
     addresses = frozenset(node.raft_address for node in nodes[:voters])
     bodies: list[c.Body] = [
-        c.InitCluster(CLUSTER, "prod"),
+        c.InitCluster(CLUSTER, "prod", level=level),
         *(c.RegisterNode(node) for node in nodes),
         c.SubmitJob(job_spec("shop"), JobId("j1")),
         c.SubmitJob(job_spec("late"), JobId("j2")),
@@ -63,3 +64,8 @@ def make_data_dir(path: Path, voters: int = 3) -> Path:
     journal.setCurrentTerm(TERM, None)
     journal._destroy()
     return path
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    """Return the contents of every regular file in a directory tree."""
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}

@@ -27,7 +27,6 @@ from cube.model.commands import Body, CreateToken
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
-from cube.model.levels import KEPT_DATA
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -76,17 +75,11 @@ class NoKeys(Exception):
     """Raised when no keys were given and the data directory contains none."""
 
 
-def read_saved(path: Path, keys: NodeKeys, on_unsigned: Callable[[], None] | None = None) -> Saved:
-    """Read a saved state that is signed with one of the keys. May raise BadPacket or OSError.
-
-    An unsigned file is read only if `on_unsigned` is given and returns without raising.
-    """
+def read_saved(path: Path, keys: NodeKeys) -> Saved:
+    """Read a saved state that is signed with one of the keys. May raise BadPacket or OSError."""
     with open_regular(path) as file:
         header = read_head(file)
-        if header.mac or on_unsigned is None:
-            check_signature(header, *keys.cluster_keys)
-        else:
-            on_unsigned()
+        check_signature(header, *keys.cluster_keys)
         return _load(file, header)
 
 
@@ -289,9 +282,6 @@ def _make_raft(
 ) -> None:
     fresh = data_dir / f"{RAFT}.restoring"
     shutil.rmtree(fresh, ignore_errors=True)
-    # Raise the feature level before the old nodes are removed. At a lower level, the cluster would
-    # forget those nodes' volumes, and databases would restart with no data.
-    state = msgspec.structs.replace(state, level=max(state.level, KEPT_DATA))
     order = make_order(state, None, state.term + TERM_LEAP, more)
     slices = list(snapshot.dump_slices(state))
     make_member(fresh, raft_address, state.index, state.term, slices, order)

@@ -6,7 +6,7 @@ import logging
 import os
 
 from cube.agent.runtime.logs import print_fatal_error
-from cube.model.errors import TooOld, Unavailable
+from cube.model.errors import DataTooOld, TooOld, Unavailable
 from cube.raft.log import exit_process
 from cube.raft.replication import EntriesLost
 
@@ -15,7 +15,7 @@ EXIT_USAGE = 2
 # Restarting the agent does not help after these exit codes or after EXIT_USAGE, so the systemd unit
 # lists them all in RestartPreventExitStatus. The values are the closest matches in sysexits.h.
 EXIT_FOREIGN_DATA = 65  # EX_DATAERR: the data directory has files from another cluster
-EXIT_TOO_OLD = 76  # EX_PROTOCOL: the cluster uses features that this release lacks
+EXIT_TOO_OLD = 76  # EX_PROTOCOL: this release does not support the cluster's feature level
 EXIT_REMOVED = 78  # EX_CONFIG: the node was removed from its cluster
 NO_RESTART_EXIT_CODES = (EXIT_USAGE, EXIT_FOREIGN_DATA, EXIT_TOO_OLD, EXIT_REMOVED)
 
@@ -65,6 +65,13 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
                 f"cube cluster recover --data-dir {data_dir}",
             )
             code = EXIT_REMOVED
+        case DataTooOld():  # sent by another node: this node's own data was checked at start-up
+            print_fatal_error(
+                "cannot follow this cluster's log",
+                str(error),
+                "upgrade the other nodes to this release, then join with an empty data directory",
+            )
+            code = EXIT_TOO_OLD
         case TooOld():
             print_fatal_error(
                 str(error), hint="install the release of the other nodes (cube node ls -o wide)"

@@ -358,7 +358,7 @@ class _Output:
             raise Unavailable("the node is down; the output of its tasks cannot be read")
         path = f"/v1/jobs/{quote(self._job.name, safe='')}/logs"
         parameters = self._parameters(log_query)
-        if node_id in self._with_failures:  # a node of an older release would reject these
+        if node_id in self._with_failures:
             parameters |= {"failed": self._wanted.failed, "failure": self._wanted.failure}
         opening = forwarding.opened(
             self._call, node, path, parameters=parameters, lasts=log_query.follow
@@ -372,7 +372,7 @@ class _Output:
             except TimeoutError:
                 raise Unavailable("the node is not responding") from None
             if upstream.status != 200:
-                await _raise_remote_error(node, upstream)
+                await _raise_remote_error(upstream)
                 return
             pieces = read_remote(self._call, node, upstream)
             async with contextlib.aclosing(_lines_of(pieces)) as batches:
@@ -407,7 +407,7 @@ def _may_answer(node: Node | None) -> bool:
     return node is not None and node.status is not NodeStatus.LEFT
 
 
-async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> None:
+async def _raise_remote_error(upstream: aiohttp.ClientResponse) -> None:
     """Raise Unavailable for another node's error response, unless the job no longer exists there."""
     answer = await forwarding.relay_response(upstream)
     assert isinstance(answer.body, bytes)
@@ -415,11 +415,6 @@ async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> N
         problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
         raise Unavailable(f"the node answered with HTTP status {upstream.status}") from None
-    if problem.code in ("no_route", "unknown_parameter"):
-        raise Unavailable(
-            f"the node runs Cube {node.facts.version}, which cannot send the output of a job; "
-            "upgrade it, or read one task with `cube logs TASK | cat`"
-        )
     if problem.code != "not_found":
         raise Unavailable(problem.detail)
 

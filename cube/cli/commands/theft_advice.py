@@ -43,21 +43,16 @@ def exposed(client: Client, node_id: str) -> list[str]:
     ]
 
 
-def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) -> list[str]:
+def next_steps(secrets: Sequence[StoredView]) -> list[str]:
     """Return advice on replacing site certificates and on finding an attacker's changes."""
     certificates = [secret for secret in secrets if secret.name.startswith(CERT)]
     ordered = [secret.name for secret in certificates if secret.versions[-1].actor == "cube"]
     uploaded = [secret.name for secret in certificates if secret.name not in ordered]
     lines = []
-    if ordered and replaces_certificates:
+    if ordered:
         lines += [
             f"after the rotation, Cube replaces and revokes these certificates: {_names(ordered)}",
             "  the old ones are served until then; cube service ls shows those that are left",
-        ]
-    elif ordered:
-        lines += [
-            f"the cluster's feature level is too low to replace these certificates: {_names(ordered)}",
-            f"  after the rotation: cube secret rm {ACCOUNT}, and cube secret rm for each of them",
         ]
     if uploaded:
         lines.append("Cube cannot replace the certificates that you uploaded:")

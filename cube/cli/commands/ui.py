@@ -19,7 +19,6 @@ import click
 from cube.cli.context import Settings, command
 from cube.cli.output import note, out
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.client.registry_port import is_trusted
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
@@ -66,23 +65,16 @@ def ui(settings: Settings, is_printed: bool) -> None:
 
 
 def _sign_in_code(settings: Settings, client: Client) -> SignInCode:
-    """Request a sign-in code, returning an empty code if the request is not possible or fails.
+    """Request a sign-in code, or return an empty one if the user has no token.
 
     Without a code, the dashboard prompts for a token if the cluster requires authentication.
     """
-    none = SignInCode("", 0)
     if not settings.credentials.token:
         _ = client.is_alive()  # this call finds a responsive agent without requiring a token
         if client.scheme == "https":
             note("no API token here; the dashboard asks for one")
-        return none
-    try:
-        return client.sign_in_code()
-    except ApiProblem as problem:
-        if problem.status != 404:
-            raise
-        note("this agent is of an older release; the dashboard asks for a token")
-        return none
+        return SignInCode("", 0)
+    return client.sign_in_code()
 
 
 def _ssh_server_address() -> str:

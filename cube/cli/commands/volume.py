@@ -80,7 +80,7 @@ def _reaching(node: str, name: str) -> Iterator[None]:
 
 def _diverged_warnings(client: Client, node: str, name: str) -> list[str]:
     """Return warnings if the volume is data that a failover set aside."""
-    with contextlib.suppress(ApiProblem):  # older agents do not support this request
+    with contextlib.suppress(ApiProblem):  # application tokens cannot list set-aside data
         copies = [one for one in client.set_aside_volumes() if one.node_name == node]
         return diverged_warnings([one for one in copies if name in (one.reference, one.name)])
     return []
@@ -107,7 +107,7 @@ def _nodes_with_volume(
     """
     client = settings.client
     nodes, retired, set_aside = client.nodes(), [], []
-    with contextlib.suppress(ApiProblem):  # older agents do not support this request
+    with contextlib.suppress(ApiProblem):  # application tokens cannot list set-aside data
         retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
     places = {one.node_name for one in (*owned, *retired) if one.name == name and not one.lost}
     places |= {one.node_name for one in set_aside if one.reference == name}
@@ -204,7 +204,7 @@ def volume_recover(
 
 def _refuse_set_aside(client: Client, names: set[str]) -> None:
     """Raise CommandError if one of the names refers to data that was set aside."""
-    with contextlib.suppress(ApiProblem):  # older agents do not support this request
+    with contextlib.suppress(ApiProblem):  # application tokens cannot list set-aside data
         for copy in client.set_aside_volumes():
             if copy.reference in names:
                 what, hint = describe_set_aside(copy)

@@ -96,7 +96,7 @@ def volume_ls(settings: Settings) -> None:
     volumes, nodes = client.volumes(), client.nodes()
     disks = read_disks(settings, nodes, measure=settings.output != "name")
     set_aside: list[SetAsideView] = []
-    with contextlib.suppress(ApiProblem):  # application tokens and older agents cannot list these
+    with contextlib.suppress(ApiProblem):  # application tokens cannot list these
         set_aside = client.set_aside_volumes()
     others = _other_volumes(nodes, disks, set_aside)
     for disk in disks.values():

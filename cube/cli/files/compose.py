@@ -109,7 +109,7 @@ def _nests_in_app(client: Client, spec: JobSpec) -> bool:
         if caller is not None and caller.app:
             return True
         return any(NameKind.JOB.of(spec.name) in app.owned for app in client.apps())
-    # 0.2.0 has no applications. Submitting the job will report any other problem.
+    # Submitting the job will report the problem.
     except (ApiProblem, NoAgent):
         return False
 
@@ -171,36 +171,16 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
 
 
 def _site_rights(client: Client, job: str) -> SiteRights:
-    from cube.client.errors import ApiProblem
     from cube.compose.routes.withdraw import SiteRights
     from cube.model.security.apps import App, NameKind, owner_of
 
     owners = {site.name: service.job for service in client.services() for site in service.sites}
-    try:
-        apps = {app.name: App(app.owned, app.granted) for app in client.apps()}
-    except ApiProblem:  # an agent of an older release has neither applications nor host owners
-        return SiteRights(owners)
+    apps = {app.name: App(app.owned, app.granted) for app in client.apps()}
     caller = client.status().caller
     if caller is None:
         return SiteRights(owners)
     app = caller.app or owner_of(apps, NameKind.JOB.of(job))
     return SiteRights(owners, caller.role == "operator", app, apps.get(app, App()))
-
-
-def for_oldest_node(client: Client, composed: Composed) -> Composed:
-    """Return the job without the defaults that an agent of an older release would reject."""
-    from cube.client.errors import ApiProblem, NoAgent
-    from cube.compose.older_clusters import for_level
-    from cube.model.levels import LEVEL
-
-    try:
-        level = min((node.level for node in client.nodes()), default=LEVEL)
-    except (ApiProblem, NoAgent):  # submitting the job will report the problem
-        return composed
-    spec, warnings = for_level(composed.spec, level)
-    for sentence in warnings:
-        note(f"warning: {sentence}")
-    return replace(composed, spec=spec)
 
 
 HINT = "docs/compose.md lists every key and what becomes of it"

@@ -37,10 +37,7 @@ def volume_names(client: Client, job: str) -> set[str]:
 
 
 def _retired_names(client: Client, job: str) -> set[str]:
-    try:
-        return {item.name for item in client.volumes(retired=True) if item.job == job}
-    except ApiProblem:  # older agents do not support the `retired` parameter
-        return set()
+    return {item.name for item in client.volumes(retired=True) if item.job == job}
 
 
 def copy_conflicts(

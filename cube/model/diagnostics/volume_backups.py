@@ -9,7 +9,6 @@ import msgspec
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.ids import NodeId
-from cube.model.levels import BACKUPS
 from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind, StoredRef
@@ -89,8 +88,6 @@ def is_repository_exposed(state: ClusterState) -> bool:
 
 def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return a bounded number of warnings about volume backups."""
-    if state.level < BACKUPS:
-        return []
     volumes = watched_volumes(state, now_ms)
     missing, late, failing = (
         [volume for volume in volumes if volume.status is status]

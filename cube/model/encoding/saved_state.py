@@ -5,7 +5,7 @@ header, and then `size` bytes of state whose BLAKE2b digest is in the header.
 
 The file contains no usable credentials, because secrets are sealed with the cluster key, which is
 not included. The header has a MAC whose key is derived from the cluster key. The MAC covers the
-digest, and therefore the state. Files from release 0.2.0 have no MAC.
+digest, and therefore the state.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     tasks: int
     program: str  # the Cube version that saved the file
-    mac: str = ""  # the header's MAC in hex; empty in files from release 0.2.0
+    mac: str = ""  # the header's MAC in hex
 
 
 def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
@@ -78,7 +78,9 @@ def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
 def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
     """Raise BadPacket unless the header was signed with one of the keys."""
     if not header.mac:
-        raise BadPacket("it is not signed: Cube 0.2.0 wrote it, or it was changed")
+        raise BadPacket(
+            "it is not signed: it was changed, or Cube 0.2.0 wrote it and it needs 0.3.0"
+        )
     expected = (signed(header, key).mac.encode() for key in cluster_keys)
     if not any(hmac.compare_digest(header.mac.encode(), mac) for mac in expected):
         raise BadPacket(

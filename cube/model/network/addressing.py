@@ -78,9 +78,7 @@ class Mesh(msgspec.Struct, frozen=True):
 
     `public_key` is the node's WireGuard key in base64. `ports_taken` lists the published ports that
     the node cannot serve because other programs use them. It has at most PORTS_TAKEN_MAX entries,
-    each a port_key. `port_users` names those programs, in the same order. `unbound` lists the tasks
-    whose IP address is not bound to a secret MAC address, because an older release started them.
-    It has at most one entry per address in the node's subnet.
+    each a port_key. `port_users` names those programs, in the same order.
     """
 
     kind: MeshKind = MeshKind.NONE
@@ -91,7 +89,7 @@ class Mesh(msgspec.Struct, frozen=True):
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
     path: PathReport | None = None  # None if the node neither sends nor answers probes
-    unbound: tuple[TaskId, ...] = ()
+    unbound: tuple[TaskId, ...] = ()  # set only by release 0.3.0
 
     def user_of(self, key: int) -> str:
         """Return a suffix such as ` (nginx)` naming the program that uses a port, or "" if unknown."""

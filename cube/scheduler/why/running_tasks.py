@@ -11,7 +11,6 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
-from cube.model.levels import SINCE
 from cube.model.lifecycle import Health, TaskState
 from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.task import Task
@@ -166,7 +165,7 @@ def _move_hints(view: GroupView, node_id: NodeId, slot: int) -> list[str]:
     if volume_set is None or volume_set.names != volume_set.named_volumes:
         return []
     target = best_target(state, volume_set, view.now_ms)
-    if target is None or state.level < SINCE["StartVolumeOperation"]:
+    if target is None:
         return []
     name = homes[0].name
     if any(record.node_id != node_id for record in records_named(state, name)):

@@ -12,10 +12,8 @@ container.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-import logging
 import os
 import re
 import stat
@@ -25,7 +23,6 @@ from pathlib import Path
 import aiohttp
 
 from cube.host.file_disk import write_atomically
-from cube.host.trees import remove_tree, unfinished_removals
 from cube.model.errors import Unavailable
 from cube.model.job import MountSpec, MountType
 from cube.model.network.ingress import (
@@ -44,14 +41,11 @@ REASON_CHARS_MAX = 500
 # the RFC 8555 token alphabet; tokens become file names
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _URL = f"http://{ADMIN_HOST}/load"
-_RETIRED = "old-"
 # How long a WebSocket stays open after the configuration that accepted it is replaced. Caddy keeps
 # that configuration in memory meanwhile.
 STREAM_CLOSE_DELAY = b"168h"
 _STREAM_OPTION = b"stream_close_delay"
 _PROXY_HANDLER = re.compile(rb'"handler": ?"reverse_proxy"')
-
-_log = logging.getLogger(__name__)
 
 
 class CaddyProxy:
@@ -61,9 +55,6 @@ class CaddyProxy:
         self._root = data_dir.absolute() / "proxy"
         self._config = self._root / "config"
         self._socket = self._root / "admin" / SOCKET
-        # Earlier releases mounted this directory as writable, so the agent never opens any file in
-        # it.
-        self._old_directory = data_dir.absolute() / "ingress"
         # A non-root agent can connect only to a socket owned by its own account.
         uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else (PROXY_UID, PROXY_UID)
         self.user = f"{uid}:{gid}"
@@ -79,13 +70,8 @@ class CaddyProxy:
             ):
                 directory.mkdir(mode, exist_ok=True)
                 directory.chmod(mode)
-            if self.is_outdated() or not (self._config / CONFIG_FILE).exists():
+            if not (self._config / CONFIG_FILE).exists():
                 self._write(CONFIG_FILE, document)
-            if self.is_outdated():
-                # Renaming does not touch the directory's contents, however large or deep the tree
-                # is.
-                retired = self._root / f"{_RETIRED}{self._old_directory.lstat().st_ino}"
-                self._old_directory.rename(retired)
         except OSError as error:
             raise Unavailable(f"cannot prepare {self._root}: {error.strerror}") from error
         with contextlib.suppress(OSError):
@@ -94,9 +80,6 @@ class CaddyProxy:
             MountSpec(MountType.BIND, DIRECTORY, str(self._config), read_only=True),
             MountSpec(MountType.BIND, ADMIN_DIRECTORY, str(self._socket.parent)),
         )
-
-    def is_outdated(self) -> bool:
-        return os.path.lexists(self._old_directory)
 
     def answer(self, challenges: Mapping[str, str]) -> None:
         names = {token for token in challenges if _TOKEN.fullmatch(token)}
@@ -133,17 +116,7 @@ class CaddyProxy:
         if status != 200:
             return _reason(answer) or f"status {status}"
         self._write(CONFIG_FILE, document)
-        await asyncio.to_thread(self._remove_retired)
         return ""
-
-    def _remove_retired(self) -> None:
-        """Remove proxy directories left by earlier releases, because they contain private keys."""
-        try:
-            for name in (*os.listdir(self._root), *unfinished_removals(self._root)):
-                if name.startswith(_RETIRED):
-                    remove_tree(self._root / name)
-        except OSError as error:  # the removal is retried when the next configuration is loaded
-            _log.warning("old_proxy_directory_not_removed cause=%s", _printable(error))
 
     async def _post(self, document: bytes) -> tuple[int, bytes]:
         # Connecting through the file descriptor reaches the inode that was checked, even if the

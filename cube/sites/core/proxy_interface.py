@@ -24,10 +24,6 @@ class SiteProxy(Protocol):
         """
         ...
 
-    def is_outdated(self) -> bool:
-        """Return True if an older release started the last proxy and gave it a writable directory."""
-        ...
-
     def answer(self, challenges: Mapping[str, str]) -> None:
         """Replace the ACME challenge responses that the proxy serves.
 

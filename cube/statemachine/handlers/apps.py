@@ -22,7 +22,6 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -57,7 +56,7 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     kind, _, token_id = draft.actor.partition(":")
     # Commands that only record past actions must be accepted even if the caller's token has since
     # been removed.
-    if draft.level < OWNERSHIP or kind != "token" or isinstance(body, c.NoteExec | c.Noop):
+    if kind != "token" or isinstance(body, c.NoteExec | c.Noop):
         return None
     token = draft.trust.tokens.get(token_id)
     if token is None:

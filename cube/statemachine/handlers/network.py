@@ -12,7 +12,6 @@ import msgspec
 
 from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
 from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
-from cube.model.levels import OWNERSHIP
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
     TASK_NUMBER_MAX,
@@ -143,7 +142,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 return _port_conflict(
                     key, new[key], f"is a host port of job {shown_job(draft, job.name)}"
                 )
-    return _assigned_port_conflict(draft, spec, new) if draft.level >= OWNERSHIP else None
+    return _assigned_port_conflict(draft, spec, new)
 
 
 def _assigned_port_conflict(draft: Draft, spec: JobSpec, new: dict[int, str]) -> Rejected | None:

@@ -10,7 +10,6 @@ from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
-from cube.model.levels import CAREFUL_REMOVAL
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
@@ -124,7 +123,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
             return Done(changed=False)
         node = msgspec.structs.replace(node, status_reason=body.reason, restarting_until_ms=0)
         # The node may have held leases until now, so restart its status timer.
-        if node.is_braked and draft.level >= CAREFUL_REMOVAL:
+        if node.is_braked:
             node = msgspec.structs.replace(node, status_at_ms=draft.now_ms)
         draft.put_node(node, "status")
         return Done()
@@ -227,12 +226,12 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
             RejectReason.REFUSED,
             f"node {node.name} is {node.display_status}; only a node that is down can be removed",
         )
-    tasks, is_careful = draft.tasks_of_node(node.id), draft.level >= CAREFUL_REMOVAL
+    tasks = draft.tasks_of_node(node.id)
     why = "" if body.compromised else removal_blocker(node, tasks, draft.job, draft.now_ms)
-    if is_careful and why:
+    if why:
         return Rejected(RejectReason.REFUSED, why)
     for task in tasks:
-        if is_careful and _is_completed_work(draft, task):
+        if _is_completed_work(draft, task):
             draft.put_task(msgspec.structs.replace(task, released=True), "released")
         else:
             draft.drop_task(task)

@@ -7,7 +7,6 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.images.repository import split_own
-from cube.model.levels import OWNERSHIP
 from cube.model.network.certificates import ACCOUNT, ORDER
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Rejected, RejectReason
@@ -18,7 +17,7 @@ from cube.statemachine.draft import Draft
 
 def refusal(draft: Draft, body: c.Body) -> Rejected | None:
     """Reject a command that affects the proxy's job or certificates, unless an operator sent it."""
-    if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
+    if is_operator(draft.trust, draft.actor):
         return None
     if isinstance(body, c.StoreVersion | c.RemoveStored) and _is_for_certificates(body.name):
         return Rejected(RejectReason.REFUSED, f"only an operator may change secret {body.name}")
@@ -64,7 +63,7 @@ def approve(draft: Draft, body: c.Body) -> Rejected | None:
 
     The approval keeps the version trusted even if the token that submitted it is later removed.
     """
-    if draft.level < OWNERSHIP or not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
+    if not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
         return None
     name = body.spec.name if isinstance(body, c.SubmitJob) else body.job
     job, before = draft.job_named(INGRESS_JOB), draft.base.job_named(INGRESS_JOB)

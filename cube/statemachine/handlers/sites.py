@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from cube.model.cluster import Job
 from cube.model.job import JobSpec
-from cube.model.levels import OWNERSHIP
 from cube.model.network.ingress import SiteName, sites_of
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
@@ -29,7 +28,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 RejectReason.REFUSED,
                 f"groups.{wanted[site]}.ingress: {site} leads to job {shown_job(draft, job.name)} already",
             )
-    if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
+    if is_operator(draft.trust, draft.actor):
         return None
     for site in sorted(new):
         if is_granted(draft, spec.name, NameKind.SITE.of(str(site))):

@@ -15,7 +15,6 @@ from cube.model.belongings import is_from_project
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
-from cube.model.levels import BACKUPS, KEPT_DATA, OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
@@ -67,7 +66,7 @@ def uses_of(draft: Draft, spec: JobSpec) -> dict[str, int]:
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     """Return a rejection if a secret or config in the spec is missing or used by too many jobs."""
     refs = list(refs_of(spec))
-    if draft.level >= BACKUPS and any(ref.name in BACKUP_SECRETS for ref in refs):
+    if any(ref.name in BACKUP_SECRETS for ref in refs):
         return Rejected(RejectReason.REFUSED, "no job may use the secrets of the backup repository")
     if draft.notifications.targets and any(ref.name.startswith(NOTIFY) for ref in refs):
         return Rejected(RejectReason.REFUSED, "no job may use the URL of a notification target")
@@ -114,7 +113,7 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     Each such service, except `except_job`, gets a new job version and a deployment that records the
     reason. Storing the same value again changes nothing.
     """
-    if error := _validation_error(body, draft.level):
+    if error := _validation_error(body):
         return Rejected(RejectReason.INVALID, error)
     ref = StoredRef(body.kind, body.name)
     if rejection := _admit_backup_secret(draft, ref):
@@ -127,7 +126,7 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
             f", not {body.expected_version}" if body.expected_version and current_version else ""
         )
         return Rejected(RejectReason.CONFLICT, f"{ref} {at}{wanted}")
-    origin = "" if draft.level < KEPT_DATA else FROM_FILES if body.except_job else MANUAL
+    origin = FROM_FILES if body.except_job else MANUAL
     if existing is not None and _is_same(existing.newest, body):
         # The value was set manually, but the job's files now contain the same value, so update its
         # origin.
@@ -181,9 +180,9 @@ def _admit_backup_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
     return None
 
 
-def _validation_error(body: c.StoreVersion, level: int) -> str:
+def _validation_error(body: c.StoreVersion) -> str:
     is_secret = body.kind is StoredKind.SECRET
-    if not is_name(body.kind, body.name) or (body.name in BACKUP_SECRETS and level < BACKUPS):
+    if not is_name(body.kind, body.name):
         return f"the name of a {body.kind.value} has {NAME_ACCEPTED}"
     if not 0 <= body.size_bytes <= body.kind.bytes_max:
         return f"a {body.kind.value} has at most {body.kind.bytes_max} bytes"
@@ -354,9 +353,6 @@ def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
     after = Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=created_at_ms)
     # A full secret store must not block certificate renewals. These secrets are limited by
     # CERTIFICATES_MAX instead.
-    over = _over_limits(draft, existing, after) if draft.level < OWNERSHIP else ""
-    if over:
-        return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)
     return None
 

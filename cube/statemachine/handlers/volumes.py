@@ -1,8 +1,7 @@
 """Track which node stores each volume, so that a slot's tasks run only on that node.
 
 A volume belongs to the node where its first task is placed. cube.model.storage.volumes describes
-how a volume's record outlives the job and the node. Below feature level KEPT_DATA, the record is
-dropped instead. The volume's data is never touched.
+how a volume's record outlives the job and the node. The volume's data is never touched.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import BACKUPS, KEPT_DATA, PURGE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import data_key
@@ -78,8 +76,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     The newest version inherits the location of any volume that the job used earlier or uses in
     another group. A record is retired if none of the job's retained versions or runs uses it.
     """
-    if draft.level >= KEPT_DATA:
-        _inherit(draft, job)
+    _inherit(draft, job)
     mark_external(draft, job)
     runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
     specs = [
@@ -103,7 +100,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
 
 def mark_external(draft: Draft, job: Job) -> None:
     """Mark the records of the job's external volumes, because the records outlive its versions."""
-    records = draft.volumes_under(job.id) if draft.level >= PURGE else ()
+    records = draft.volumes_under(job.id)
     external = external_volumes(job) if records else set()
     for record in records:
         if record.name in external and not record.is_external:
@@ -150,9 +147,8 @@ def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
     kept = []
     for volume in volumes:
         draft.drop_volume(volume)
-        if draft.level >= KEPT_DATA:
-            kept.append(msgspec.structs.replace(volume, job_id=retired_id(volume.job)))
-            draft.put_volume(kept[-1])
+        kept.append(msgspec.structs.replace(volume, job_id=retired_id(volume.job)))
+        draft.put_volume(kept[-1])
     if kept:
         retired = {one for one in (*_every_record(draft), *kept) if one.is_retired}
         for volume in _surplus(draft.apps, retired):
@@ -196,12 +192,8 @@ def prune_copies(draft: Draft) -> None:
 def mark_volumes_lost(draft: Draft, node: Node) -> None:
     """Mark the volumes of a removed node as lost, so that their slots are not placed elsewhere."""
     for volume in _every_record(draft):
-        if volume.node_id != node.id:
-            continue
-        if draft.level >= KEPT_DATA:
+        if volume.node_id == node.id:
             draft.put_volume(msgspec.structs.replace(volume, lost_with=node.name))
-        else:
-            draft.drop_volume(volume)
 
 
 def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
@@ -246,8 +238,6 @@ def _recover_copy(draft: Draft, body: RelocateVolume) -> Rejected | None:
 
     Return a rejection if that node already has a different volume with the same name.
     """
-    if draft.level < BACKUPS:
-        return None
     lost, present = (draft.storage.data_of(at, body.name) for at in (body.node_id, body.to))
     if not (present.must_exist or _is_recorded(draft, body.to, body.name)):
         volume_copies.hand_over(draft, body.name, body.node_id, body.to)

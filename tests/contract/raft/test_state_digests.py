@@ -8,6 +8,7 @@ from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
 from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, NodeId
+from cube.model.levels import LEVEL
 from cube.raft import PySyncObjLog, RaftSettings
 from cube.statemachine.snapshot import digest
 from tests.support.builders import facts
@@ -67,7 +68,7 @@ async def test_all_members_have_same_state_digest_at_same_entry(tmp_path: Path) 
     cluster = DigestCluster(tmp_path)
     try:
         await cluster.found(3)
-        await cluster.write(c.InitCluster(ClusterId("cluster"), "test"))
+        await cluster.write(c.InitCluster(ClusterId("cluster"), "test", level=LEVEL))
         await cluster.write(c.RegisterNode(facts("n1")))
         await cluster.work()
         await cluster.stop(2)  # This member falls far enough behind to need a snapshot.

@@ -24,6 +24,7 @@ from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import BRAKED, NodeStatus
 from cube.ports.cluster import BootstrapView, JoinRequest, LogRequest, MemberView
 from cube.ports.log import LogPosition, RaftRole
@@ -122,7 +123,7 @@ class Node(LogNode):
         self.readiness.ready()
 
     async def init(self) -> None:
-        await self.proposer.propose(c.InitCluster(ClusterId("x"), "X"))
+        await self.proposer.propose(c.InitCluster(ClusterId("x"), "X", level=LEVEL))
 
 
 def request(name: str, raft: str = "") -> JoinRequest:

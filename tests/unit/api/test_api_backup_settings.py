@@ -7,7 +7,6 @@ import re
 from collections.abc import AsyncIterator
 from typing import cast
 
-import msgspec
 import pytest
 
 from cube.cli.commands.theft_advice import exposed
@@ -16,7 +15,6 @@ from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, VolumeFailed
 from cube.model.job import SecretRef
-from cube.model.levels import BACKUPS, usable
 from cube.model.outcome import Rejected
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import FailureCode, VolumeSettings
@@ -159,12 +157,6 @@ async def test_backup_secret_is_closed_to_deployers_and_jobs(api: Served, name: 
         assert isinstance(outcome, Rejected) and "only an operator" in outcome.message
     thief = job(groups={"g": group(env={"X": SecretRef(name)})})
     assert isinstance(world.submit(thief), Rejected)
-
-
-async def test_backup_secret_is_refused_until_all_nodes_know_it(api: Served) -> None:
-    api.world.state = msgspec.structs.replace(api.world.state, level=BACKUPS - 1)
-    assert isinstance(usable(api.world.state, store(api, PASSWORD_SECRET)), str)
-    assert isinstance(api.world.do(store(api, PASSWORD_SECRET)), Rejected)
 
 
 async def test_backup_password_is_reported_as_exposed_by_a_compromised_node(api: Served) -> None:

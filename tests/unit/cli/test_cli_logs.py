@@ -8,22 +8,14 @@ import os
 import pty
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
 
-import msgspec
 import pytest
 
-from cube.cli.commands.tasks.logs import _print
-from cube.cli.exits import CommandError
-from cube.client.errors import ApiProblem
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
 from cube.model.security.trust import TokenRole
-from cube.model.views.answers import ProblemView
-from cube.model.views.tasks import LogLine
 from tests.fakes.failures import failure
 from tests.fakes.served import Served, served
 from tests.support import command_line
@@ -94,17 +86,6 @@ async def test_logs_command_fails_when_the_logs_on_one_node_cannot_be_read() -> 
     async with served() as api:
         api.world.running(job_spec(), "n2")
         assert "cube: n2: " in await logs(api, "shop", code=1)
-
-
-@pytest.mark.parametrize("code", ["no_route", "unknown_parameter"])
-def test_logs_command_reports_when_the_agent_is_too_old(code: str) -> None:
-    def refused() -> Iterator[list[LogLine]]:
-        yield []
-        fields = {"type": "", "title": "", "status": 404, "detail": "", "code": code}
-        raise ApiProblem(msgspec.convert(fields, ProblemView))
-
-    with pytest.raises(CommandError, match="the agent is too old"):
-        _print(refused(), Mock(), follow=False)
 
 
 async def test_following_logs_picks_up_new_tasks_and_ends_when_job_stops() -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from cube.api.security.auth import Access
 from cube.cli.commands.jobs import purge
-from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, parse_compose
 from cube.model import commands as c
 from cube.model.belongings import Kept, belongings
@@ -205,12 +204,6 @@ async def test_app_token_purges_only_names_that_its_application_owns_alone() -> 
         async with api.client.post("/v1/jobs/shop/purge", json=body, headers=headers) as response:
             assert (await response.json())["kept"] == [keys[0], keys[2]]
         assert left(api) == {"blog", "config/shop_motd", "shop/web:1", "shop/web:2"}
-
-
-def test_external_names_do_not_stop_a_compose_file_on_an_older_cluster() -> None:
-    spec = composed_spec(SHOP)
-    assert (for_level(spec, 3)[0].volumes, for_level(spec, 3)[0].external) == ({}, ())
-    assert msgspec.to_builtins(for_level(spec, 4)[0].volumes)["shop_old"]["external"]
 
 
 @pytest.mark.parametrize(("format_", "kept"), [("compose", Kept.EXTERNAL), ("", None)])

@@ -50,7 +50,7 @@ class World:
             self.remote.logs[f"{voter.name}:7700"] = self.answer_of(voter.log)
             await voter.log.start()
         self.proposer = voters[0].proposer
-        await self.proposer.propose(c.InitCluster(ClusterId("x"), "X"))
+        await self.proposer.propose(c.InitCluster(ClusterId("x"), "X", level=LEVEL))
         for name in NAMES:
             await self.proposer.propose(c.RegisterNode(facts(name)))
         self.me = LogNode(self.cluster, "me", joining=True)

@@ -22,6 +22,7 @@ from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import STATE_FACT
+from cube.model.levels import LEVEL
 from cube.ports.log import Log, Voter
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import SPLIT_AFTER_MS, Judged
@@ -110,7 +111,7 @@ class World:
         self.leader = self.nodes[0]
         for node in self.nodes:
             self.remote.states[node.address] = lambda node=node: saved(node.feed.state)  # type: ignore[misc]
-        self.write(c.InitCluster(ClusterId("cluster"), "test"))
+        self.write(c.InitCluster(ClusterId("cluster"), "test", level=LEVEL))
         for name in names:
             self.write(c.RegisterNode(facts(name)))
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from cube.cli.images.build_order import bases_first
-from cube.compose.older_clusters import for_level
 from cube.model.job import PIDS_MAX, Hook
-from cube.model.levels import SINCE, features_used
 from cube.model.security.privileges import required_privileges
 from tests.unit.compose.composing import composed, service, service_errors
 
@@ -37,12 +35,9 @@ def test_hook_cannot_start_in_proc() -> None:
     assert service_errors({"post_start": [{"command": "a", "working_dir": "/proc/self/fd/7"}]})
 
 
-def test_plain_dependency_is_accepted_by_a_cluster_that_is_being_upgraded() -> None:
+def test_plain_dependency_waits_only_for_the_start() -> None:
     spec = composed("services: {a: {image: a, depends_on: [b]}, b: {image: b}}").spec
     assert spec.groups["a"].depends_on_started == ("b",)
-    older, warnings = for_level(spec, 3)
-    assert warnings
-    assert not list(features_used(older, SINCE))
 
 
 def test_builds_follow_depends_on_and_from(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import pytest
 from cube.compose.project import Composed
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.job import MountSpec, MountType
-from cube.model.levels import SINCE, features_used
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind
 from cube.model.security.privileges import required_privileges
@@ -40,7 +39,6 @@ def test_network_volume_pins_no_task_and_needs_permission() -> None:
     assert volumes_of(web) == ()
     assert web.forbids_overlap
     assert NameKind.ALLOW.of("network_volumes") in names_in(spec)
-    assert "MountType.FILESYSTEM" in features_used(spec, SINCE)
 
 
 @pytest.mark.parametrize(

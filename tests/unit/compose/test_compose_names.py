@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from cube.compose.older_clusters import for_level
 from cube.model.diagnostics.warnings import warnings
-from cube.model.levels import SINCE, features_used
 from tests.unit.compose.composing import composed, service
 
 
@@ -28,7 +26,7 @@ def test_fixed_address_that_another_service_names_gets_a_warning() -> None:
     assert any("app names 172.29.7.2" in note for note in composed({"services": services}).notes)
 
 
-def test_network_aliases_and_links_become_aliases_while_the_cluster_is_being_upgraded() -> None:
+def test_alias_on_only_some_networks_is_limited_to_them() -> None:
     networks = {"default": {"aliases": ["all"]}, "back": {"aliases": ["all", "inner"]}}
     services = {
         "db": {"image": "i", "networks": networks},
@@ -37,9 +35,6 @@ def test_network_aliases_and_links_become_aliases_while_the_cluster_is_being_upg
     spec = composed({"services": services, "networks": {"back": {}}}).spec
     db = spec.groups["db"]
     assert (db.aliases, db.network_aliases) == (("all",), ("shop_back:inner",))
-    older, _ = for_level(spec, 3)
-    assert older.groups["db"].aliases == ("all", "inner", "sql")
-    assert not list(features_used(older, SINCE))
 
 
 def test_loopback_name_servers_get_warnings() -> None:

@@ -6,12 +6,10 @@ from typing import Any
 
 import pytest
 
-from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
-from cube.model.levels import SINCE, features_used
 from cube.model.network.ingress import site_port, sites_of
 from cube.model.security.apps import App
 from tests.unit.compose.composing import composed
@@ -341,15 +339,3 @@ def test_converted_site_that_the_caller_may_not_have_is_dropped(
     assert bool(served(found)) != bool(why)
     assert why in "".join(warnings)
     assert parse_tree(render(found.spec)) == found.spec
-
-
-@pytest.mark.parametrize(
-    "web", [{"labels": router()}, using("compress=true"), labelled(*router(), f"{SCHEME}=https")]
-)
-def test_site_with_a_new_feature_is_dropped_until_the_cluster_is_upgraded(
-    web: dict[str, Any],
-) -> None:
-    spec, warnings = for_level(project(web=web).spec, 3)
-    assert not list(features_used(spec, SINCE))
-    assert (spec.groups["web"].ingress, spec.groups["web"].ports) == ((), {})
-    assert "a.org" in warnings[0]

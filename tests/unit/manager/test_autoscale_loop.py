@@ -13,7 +13,6 @@ from cube.model.autoscaling import CpuSample, ScaleDecision, ScaleReason
 from cube.model.deployment import DeploymentStatus
 from cube.model.events import JobEvent
 from cube.model.job import UpdatePolicy
-from cube.model.levels import usable
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.statemachine.snapshot import dump, load
@@ -197,9 +196,3 @@ def test_outdated_decision_is_rejected() -> None:
         assert isinstance(cluster.do(bad), Rejected)
     cluster.do(good)
     assert cluster.count == 4
-
-
-def test_autoscaling_is_refused_until_the_cluster_is_upgraded() -> None:
-    cluster = AutoscaledCluster(spec())
-    body = c.SubmitJob(spec(), cluster.job.id)
-    assert isinstance(usable(replace(cluster.state, level=3), body), str)

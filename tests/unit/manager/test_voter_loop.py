@@ -14,6 +14,7 @@ from cube.manager.voter_loop import VoterLoop
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.ports.cluster import LogRequest
 from cube.ports.log import RaftRole
@@ -108,7 +109,7 @@ class World:
             member = self.members[name] = Member(self, name, joining=not first)
             await member.start()
             if first:
-                await member.proposer.propose(c.InitCluster(ClusterId("x"), "X"))
+                await member.proposer.propose(c.InitCluster(ClusterId("x"), "X", level=LEVEL))
             await member.proposer.propose(c.RegisterNode(facts(name)))
 
     async def kill(self, name: str) -> None:

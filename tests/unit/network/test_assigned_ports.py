@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import patch
 
-import msgspec
 import pytest
 
 from cube.model import commands as c
@@ -49,8 +49,8 @@ def test_port_published_before_level_4_stays_with_the_task_that_had_it(
     cluster = MeshCluster("n1", "n2")
     cluster.submit(job("victim", {"g": make_group(ports={"in": PortSpec(80)})}))
     taken = cluster.run("victim", "g", "n1", state=state)[0].ports[0].host
-    cluster.state = msgspec.structs.replace(cluster.state, level=3)
-    cluster.submit(thief(PortSpec(80, publish=taken)))
+    with patch("cube.statemachine.handlers.network._assigned_port_conflict", return_value=None):
+        cluster.submit(thief(PortSpec(80, publish=taken)))
     cluster.run("thief", "g", "n2")
     assert cluster.plan("n1").published == ()
     assert [entry.port for entry in cluster.plan("n2").published] == [taken]

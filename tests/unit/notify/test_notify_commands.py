@@ -5,11 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.job import SecretRef
-from cube.model.levels import usable
 from cube.model.notifications import SendError, SendFailure
 from cube.model.outcome import Rejected
 from cube.model.storage.stored_values import StoredKind
@@ -72,12 +70,6 @@ async def test_url_cannot_be_used_by_a_job_or_changed_as_a_secret() -> None:
             assert isinstance(api.world.do(body), Rejected)
         outcome = api.world.submit(web(1, env={"URL": SecretRef("notify/ops")}))
         assert isinstance(outcome, Rejected) and "notification target" in outcome.message
-
-
-async def test_targets_need_feature_level_4() -> None:
-    async with served() as api:
-        await cube(api, f"notify add ops {URL}")
-        assert isinstance(usable(replace(api.world.state, level=3), api.cluster.proposed[0]), str)
 
 
 async def test_attention_lists_a_lost_quorum_before_warnings() -> None:

@@ -11,7 +11,6 @@ import pytest
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
-from cube.model.levels import STRETCHED_HEARTBEATS
 from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.storage.standbys import Standby
 from cube.scheduler.liveness import (
@@ -306,16 +305,13 @@ def test_node_that_resumes_heartbeats_stops_counting_towards_a_mass_failure() ->
     assert [world.status(n) for n in (2, 3)] == [DOWN, DOWN]
 
 
-def state_of(count: int, level: int = STRETCHED_HEARTBEATS) -> ClusterState:
-    return ClusterState(nodes=immutables.Map(World(count).nodes), level=level)
+def state_of(count: int) -> ClusterState:
+    return ClusterState(nodes=immutables.Map(World(count).nodes))
 
 
 @pytest.mark.parametrize(("count", "stretch"), [(0, 1), (50, 1), (51, 2), (100, 2), (600, 10)])
-def test_heartbeats_are_stretched_only_in_large_clusters_without_older_releases(
-    count: int, stretch: int
-) -> None:
+def test_heartbeats_are_stretched_only_in_large_clusters(count: int, stretch: int) -> None:
     assert heartbeat_stretch(state_of(count)) == stretch
-    assert heartbeat_stretch(state_of(count, STRETCHED_HEARTBEATS - 1)) == 1
 
 
 def test_home_of_a_standby_does_not_stretch_its_heartbeats() -> None:

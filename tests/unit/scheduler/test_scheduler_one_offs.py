@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model import levels
 from cube.model.ids import TaskId
 from cube.model.job import DriverName, MountSpec, MountType, PortSpec
 from cube.model.lifecycle import Desired
@@ -137,12 +136,6 @@ def test_move_is_refused_while_a_one_off_uses_the_volume() -> None:
     cluster = shop()
     task = start(cluster)
     assert task.name in str(operate(cluster, OperationKind.MOVE))
-
-
-def test_one_off_needs_feature_level_4() -> None:
-    cluster = shop()
-    older = msgspec.structs.replace(cluster.state, level=3)
-    assert isinstance(levels.usable(older, order(cluster)), str)
 
 
 def test_plan_cannot_add_a_task_to_a_one_off() -> None:

@@ -216,12 +216,6 @@ def _with_host_directory() -> Cluster:
     return cluster
 
 
-def _below_level_4() -> Cluster:
-    cluster = with_databases()
-    cluster.state = msgspec.structs.replace(cluster.state, level=3)
-    return cluster
-
-
 def _without_docker() -> Cluster:
     cluster = with_databases()
     cluster.do(c.RegisterNode(facts("a", drivers={"process": facts("a").drivers["process"]})))
@@ -239,7 +233,6 @@ def _without_target() -> Cluster:
     [
         lambda: with_databases(volumes={"db": VolumeOptions(move=False)}),
         _with_host_directory,
-        _below_level_4,
         _without_docker,
         _without_target,
     ],

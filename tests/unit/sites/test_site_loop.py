@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from unittest.mock import AsyncMock
 
-import msgspec
 import pytest
 
 from cube.model import commands as c
@@ -25,6 +23,7 @@ from tests.fakes.keys import stored_values
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.fakes.site_proxy import FakeSiteProxy
 from tests.support.builders import job
+from tests.support.old_rules import without_proxy_ownership
 from tests.support.site_certificates import signed
 from tests.support.waiting import until
 
@@ -175,24 +174,8 @@ def test_only_proxy_tasks_mount_the_directory_with_the_current_site_config() -> 
 
 def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_start() -> None:
     world = World()
-    world.cluster.state = msgspec.structs.replace(world.cluster.state, level=3)
-    world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
+    with without_proxy_ownership():
+        world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
     with pytest.raises(DriverFailed, match="no operator"):
         world.loop.ready(launch(INGRESS_JOB, task.id))
-
-
-async def test_proxy_task_started_by_an_earlier_cube_release_is_restarted() -> None:
-    world = World()
-    world.cluster.submit(ingress_job("caddy:2"))
-    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
-    world.cluster.report(task.id, "running", health="healthy")
-    world.proxy.outdated = True
-    world.loop.on_caught_up()
-    propose = AsyncMock()
-    replacing = asyncio.create_task(world.loop.replace_outdated(propose))
-    try:
-        await until(lambda: propose.called)
-    finally:
-        replacing.cancel()
-    propose.assert_called_once_with(c.RestartTask(task.id), actor="node")

@@ -149,7 +149,9 @@ def test_release_that_does_not_support_the_feature_level_raises_an_error_and_app
         load(b"\x01" + msgspec.msgpack.encode(tree))
 
     feed = StateFeed()
-    raising = encode_command(c.Command(CommandId("k"), c.RaiseLevel(NEXT)))
+    raising = encode_command(
+        c.Command(CommandId("k"), c.InitCluster(ClusterId("x"), "x", level=NEXT))
+    )
     with pytest.raises(TooOld):
         feed.apply(1, 1, 1, raising)
     assert feed.state == ClusterState()

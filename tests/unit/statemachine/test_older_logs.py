@@ -1,11 +1,6 @@
 """Tests that logs and snapshots from older releases still load and produce the same state.
 
-`older_log.xz` contains several command histories. Most of them mix accepted and rejected commands
-of every kind. One history has rollouts, a drain and a lost node.
-
-The file was written before exec sessions were recorded on tasks and before tokens had keys. Release
-0.2.0 does not rewrite such entries, so its data directories may still contain them. Each release
-adds its own histories in tests/releases.
+Each release records its own histories in tests/releases.
 """
 
 from __future__ import annotations
@@ -25,8 +20,7 @@ from tests.releases.recording import read, record
 from tests.releases.supported import RELEASES
 from tests.support.invariants import violations
 
-OLDER = Path(__file__).with_name("older_log.xz")
-LOGS = {"before the first release": OLDER} | {one.version: one.log for one in RELEASES}
+LOGS = {one.version: one.log for one in RELEASES}
 
 
 @pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
@@ -41,7 +35,7 @@ def test_replaying_logs_of_earlier_releases_reproduces_their_snapshots(log: Path
         )
         assert state == saved
         assert digest(state) == digest(saved)
-        assert history.digest in ("", content_digest(state)), (
+        assert history.digest == content_digest(state), (
             "nodes of that release tell another digest of the same state, as if it differed"
         )
         assert violations(state) == violations(saved) == []

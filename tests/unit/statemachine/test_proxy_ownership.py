@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from cube.jobfile.read import parse_toml
@@ -12,7 +11,6 @@ from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.job import MountSpec, MountType, PortSpec
-from cube.model.levels import OWNERSHIP
 from cube.model.network.certificates import ACCOUNT
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
@@ -22,14 +20,14 @@ from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_job import ACTOR, next_step
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.support.builders import job
+from tests.support.old_rules import without_proxy_ownership
 
 DEPLOYER = "token:0000000d"
 
 
-def cluster_at(level: int) -> MeshCluster:
+def with_deployer() -> MeshCluster:
     cluster = MeshCluster("a")
     cluster.do(c.CreateToken("0000000d", b"h" * 32, TokenRole.DEPLOYER))
-    cluster.state = msgspec.structs.replace(cluster.state, level=level)
     return cluster
 
 
@@ -51,7 +49,7 @@ def store(kind: StoredKind, name: str) -> c.StoreVersion:
 
 
 def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:
-    cluster = cluster_at(OWNERSHIP)
+    cluster = with_deployer()
     cluster.do(c.ChangeSettings(ingress=IngressSettings("team/caddy:2")))
     cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")), actor=ACTOR)
     assert cluster.state.jobs[JobId("proxy")].versions[-1].approved
@@ -79,7 +77,7 @@ def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:
 
 @pytest.mark.parametrize("kind", StoredKind)
 def test_deployer_cannot_change_secret_or_config_used_by_the_proxy(kind: StoredKind) -> None:
-    cluster = cluster_at(OWNERSHIP)
+    cluster = with_deployer()
     cluster.do(store(kind, "used"))
     group = container(mounts=(MountSpec(MountType(kind.value), "/used", "used"),))
     cluster.do(c.SubmitJob(job(INGRESS_JOB, {"proxy": group}), JobId("proxy")))
@@ -90,12 +88,9 @@ def test_deployer_cannot_change_secret_or_config_used_by_the_proxy(kind: StoredK
     assert not isinstance(cluster.do(store(kind, "other"), actor=DEPLOYER), Rejected)
 
 
-def test_only_operators_can_change_certificates_or_the_acme_account_at_feature_level_4_or_above() -> (
-    None
-):
+def test_only_operators_can_change_certificates_or_the_acme_account() -> None:
     certificate = store(StoredKind.SECRET, "cert/a.org")
-    assert not isinstance(cluster_at(OWNERSHIP - 1).do(certificate, actor=DEPLOYER), Rejected)
-    cluster = cluster_at(OWNERSHIP)
+    cluster = with_deployer()
     assert not isinstance(cluster.do(certificate), Rejected)
     removals = [c.RemoveStored(StoredKind.SECRET, name) for name in (certificate.name, ACCOUNT)]
     bodies: list[c.Body] = [certificate, *removals]
@@ -105,19 +100,16 @@ def test_only_operators_can_change_certificates_or_the_acme_account_at_feature_l
         assert "only an operator" in outcome.message
 
 
-@pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-def test_proxy_image_pushed_by_a_deployer_is_never_trusted_with_tls_private_keys(
-    level: int,
-) -> None:
-    cluster = cluster_at(level)
+def test_proxy_image_pushed_by_a_deployer_is_never_trusted_with_tls_private_keys() -> None:
+    cluster = with_deployer()
     cluster.do(push("team/caddy"), actor=DEPLOYER)
     outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
-    if level == OWNERSHIP:
-        assert isinstance(outcome, Rejected)
-        assert "no operator has pushed its image team/caddy:2" in outcome.message
-    else:
-        proxy = cluster.state.jobs[JobId("proxy")]
-        assert not is_trusted(cluster.state, proxy, proxy.versions[-1])
+    assert isinstance(outcome, Rejected)
+    assert "no operator has pushed its image team/caddy:2" in outcome.message
+    with without_proxy_ownership():
+        cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
+    proxy = cluster.state.jobs[JobId("proxy")]
+    assert not is_trusted(cluster.state, proxy, proxy.versions[-1])
 
 
 @pytest.mark.parametrize(
@@ -148,8 +140,9 @@ def test_job_cannot_use_a_certificate_or_the_acme_account_as_a_secret(line: str,
 
 
 def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() -> None:
-    cluster = cluster_at(OWNERSHIP - 1)
-    cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor=DEPLOYER)
+    cluster = with_deployer()
+    with without_proxy_ownership():
+        cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor=DEPLOYER)
     step = next_step(cluster.state, 0, JobId("new"))
     assert isinstance(step, c.SubmitJob)
     assert step.spec == ingress_job(cluster.state.settings.ingress.source)
@@ -169,7 +162,7 @@ def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() 
 def test_only_an_operator_can_add_a_site_under_the_hostname_of_a_stopped_job(
     first: str, second: str
 ) -> None:
-    cluster = cluster_at(OWNERSHIP)
+    cluster = with_deployer()
     cluster.do(with_sites("shop", first), actor=DEPLOYER)
     cluster.do(c.StopJob("shop"))
     assert isinstance(cluster.do(with_sites("blog", second), actor=DEPLOYER), Rejected)
@@ -177,10 +170,9 @@ def test_only_an_operator_can_add_a_site_under_the_hostname_of_a_stopped_job(
 
 
 def test_deployer_can_keep_but_not_add_ingress_paths_under_the_hostname_of_another_job() -> None:
-    cluster = cluster_at(OWNERSHIP - 1)
+    cluster = with_deployer()
     cluster.do(with_sites("shop", "a.org"), actor=DEPLOYER)
-    cluster.do(with_sites("blog", "a.org/blog"), actor=DEPLOYER)
-    cluster.state = msgspec.structs.replace(cluster.state, level=OWNERSHIP)
+    cluster.do(with_sites("blog", "a.org/blog"))
     outcome = cluster.do(with_sites("blog", "a.org/blog", "b.org"), actor=DEPLOYER)
     assert not isinstance(outcome, Rejected)
     assert isinstance(cluster.do(with_sites("blog", "a.org/login"), actor=DEPLOYER), Rejected)

@@ -22,7 +22,6 @@ from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
-from cube.model.levels import BACKUPS
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
@@ -142,8 +141,6 @@ async def _check_repository(call: Call, address: str) -> str:
 
     May raise Problem.
     """
-    if call.state.level < BACKUPS:
-        return ""  # the proposal is refused, with an explanation
     what = f"cannot use the repository {address}"
     password = call.state.stored.get(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key)
     if password is None:

@@ -22,7 +22,6 @@ from cube.model.cluster import Job, Node
 from cube.model.diagnostics.failures import Failure, least_useful_first
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.levels import KEPT_FAILURES
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.failures import FailuresView, FailureView
 
@@ -69,7 +68,7 @@ async def ask_nodes(
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT) and not is_here:
             if node.status_at_ms >= max(since_ms, job.created_at_ms):
                 missing[node.id] = "the node is down"
-        elif is_here or node.facts.level >= KEPT_FAILURES:
+        else:
             missing[node.id] = SILENT
             waiting.append(node)
 

@@ -25,7 +25,6 @@ from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
-from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
 from cube.compose.surroundings import ProjectInputs
@@ -38,7 +37,6 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.levels import OWNERSHIP
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
@@ -225,7 +223,7 @@ def _site_rights(call: Call, job: str) -> SiteRights:
     state = call.api.cluster.state()  # includes the sites that an application's token cannot see
     owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(job))
-    may_share = state.level < OWNERSHIP or is_operator(state.trust, call.actor)
+    may_share = is_operator(state.trust, call.actor)
     return SiteRights(owners, may_share, app, state.apps.get(app, App()))
 
 
@@ -240,10 +238,8 @@ def _job_of(
         spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
-    spec, level_notes = for_level(spec, state.level)
     return spec, (
         *notes,
-        *level_notes,
         *warnings(spec),
         *dependencies.warnings(state, spec),
         *ports.warnings(state, spec),

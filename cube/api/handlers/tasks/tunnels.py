@@ -72,7 +72,8 @@ async def forward_port(call: Call) -> web.StreamResponse:
         return client
     node = forwarding.other_node(call, task)
     if node is not None:
-        upstream = await _connect_to_node(call, node, task)
+        path = f"/v1/tasks/{task.id}/ports/{call.path('port')}"
+        upstream = await websockets.connect(call, node, path)
         try:
             client = await websockets.accept(call, headers=chosen)
             await _run(call, client, node, _relay(client, upstream), _relay(upstream, client))
@@ -115,19 +116,6 @@ def _find_port(task: Task, wanted: str) -> int:
         why = f"{task.name} has no TCP port {shown(wanted)}"
         raise Problem("not_found", why, hint=", or ".join(choices))
     return port
-
-
-async def _connect_to_node(call: Call, node: Node, task: Task) -> websockets.Upstream:
-    """Open the tunnel's second leg, to the task's node. May raise Problem."""
-    try:
-        return await websockets.connect(
-            call, node, f"/v1/tasks/{task.id}/ports/{call.path('port')}"
-        )
-    except Problem as problem:
-        if problem.code != "no_route":
-            raise
-        why = f"node {node.name} runs an older version of Cube, which cannot forward ports"
-        raise Problem("not_built", why, hint="upgrade that node") from None
 
 
 async def _connect_to_task(call: Call, task: Task, port: int) -> Endpoint:

@@ -225,8 +225,7 @@ def restore(
     images. This command restores them, and prints the commands that restore the volumes.
 
     BACKUPS is a directory, such as the one configured in [backup]. The newest backup in it that is
-    signed with the cluster key is restored. Backups made by Cube 0.2.0 are unsigned, so you must
-    name the file and confirm the restore.
+    signed with the cluster key is restored.
 
     Secrets in FILE are encrypted with the cluster key, which FILE does not include. You therefore
     need a copy of keys.json from one of the nodes.
@@ -243,7 +242,7 @@ def restore(
     again += _spelled(options, "keys", "password_file", "credentials_file", "snapshot")
     if file:
         keys = _read_keys(options["keys"], data_dir, again)
-        saved = _read(file, keys, yes=yes)
+        saved = _read(file, keys)
         aside = _restore(saved, data_dir, config, keys, again, is_forced=force)
     else:
         saved, aside = _restore_from_repository(options, data_dir, config, again, is_forced=force)
@@ -378,21 +377,12 @@ def _keys_in(path: Path) -> NodeKeys:
         raise CommandError(FAILED, str(error)) from None
 
 
-def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
+def _read(file: str, keys: NodeKeys) -> Saved:
     from cube.agent.offline.restore import ManyClusters, newest_saved, read_saved
-
-    def confirm_unsigned() -> None:
-        risk = (
-            f"{file} is not signed: Cube 0.2.0 wrote it, or it was changed",
-            "anyone who could write to it may have added jobs or an operator's token",
-        )
-        confirm(f"restore {file} without a signature", risk, yes=yes)
-        if yes:
-            note("warning: " + "; ".join(risk))
 
     try:
         if not Path(file).is_dir():
-            return read_saved(Path(file), keys, confirm_unsigned)
+            return read_saved(Path(file), keys)
         saved = newest_saved(
             Path(file), keys, lambda name, why: note(clean(f"skipped {name!a}: {why}"))
         )
@@ -400,7 +390,7 @@ def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
             raise CommandError(
                 NOT_FOUND,
                 f"there is no whole backup in {file} that is signed with these keys",
-                hint="use the keys.json of that time, or name a backup of Cube 0.2.0 as a file",
+                hint="use the keys.json of that time",
             )
         return saved
     except ManyClusters:

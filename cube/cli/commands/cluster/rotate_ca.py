@@ -9,7 +9,6 @@ import click
 
 from cube.cli.commands.cluster.token_revocation import (
     list_recent_nodes,
-    revoke_others,
     revoke_tokens,
 )
 from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, next_steps
@@ -73,10 +72,9 @@ def rotate(
     detach: bool,
     keep: Sequence[str] | None = None,
     compromised: bool = False,
-) -> bool:
+) -> None:
     """Start a CA rotation and, unless `detach` is set, wait for it to finish.
 
-    Return False if a rotation was already in progress and the cluster will not begin another.
     If `keep` is given, all other tokens are removed as soon as the cluster stops accepting the old
     CA, and again when the rotation ends. If `compromised` is True, the site certificates that Cube
     obtained are replaced afterwards.
@@ -85,7 +83,7 @@ def rotate(
     settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
     # revoke tokens now, because until this point an attacker could pose as a node and create tokens
     if keep is not None:
-        revoke_others(settings.client, keep)
+        settings.client.revoke_tokens(keep)
         list_recent_nodes(settings.client)
     print_json_result(settings, status)
     if status.begun:
@@ -102,11 +100,10 @@ def rotate(
             note(
                 "a node removed since then may have the new keys: run the command again afterwards"
             )
-    has_fresh_keys = status.begun or status.repeats
     resume = ROTATE_COMMAND if keep is None else THEFT_COMMAND
     if detach:
         note(f"next: {ROTATE_COMMAND} shows the progress")
-        return has_fresh_keys
+        return
     try:
         RotationWatch(settings, status).until_done(resume)
     except KeyboardInterrupt:
@@ -118,34 +115,24 @@ def rotate(
     )
     note("users elsewhere need a new copy of ca.crt, from the data directory of any node")
     if keep is not None:
-        revoke_others(settings.client, keep)
+        settings.client.revoke_tokens(keep)
     else:
         note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
-    return has_fresh_keys
 
 
 def rotate_after_theft(
     settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
 ) -> None:
     """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
-    from cube.model.levels import OWNERSHIP
 
     keep = None
     if settings.credentials.token:  # a cluster started with --insecure has no tokens
         note(f"if this command is interrupted: {THEFT_COMMAND}")
         keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
-    replaces = settings.client.settings().feature_level >= OWNERSHIP
     # Print the next steps before the rotation, which may take a long time or be interrupted.
-    for line in next_steps(settings.client.stored("secret"), replaces_certificates=replaces):
+    for line in next_steps(settings.client.stored("secret")):
         note(line)
-    if rotate(settings, reason, detach=detach, keep=keep, compromised=replaces):
-        return
-    # Below feature level 4, the cluster cannot record the theft and repeat the rotation itself.
-    if detach:
-        note(f"the thief may have those new keys: run {THEFT_COMMAND} after this rotation")
-        return
-    note(REPLACED_AGAIN)
-    rotate(settings, reason, detach=False, keep=keep, compromised=replaces)
+    rotate(settings, reason, detach=detach, keep=keep, compromised=True)
 
 
 class RotationWatch:

@@ -6,11 +6,10 @@ import contextlib
 import datetime
 import os
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 from cube.cli.context import Settings
-from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.exits import clean
 from cube.cli.output import age, note, out, print_json_result
 from cube.client.client import Client
 from cube.client.clustertime import now
@@ -18,9 +17,6 @@ from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
 RECENT = datetime.timedelta(days=30)
-# Tokens are removed one by one for at most this many rounds, since an attacker may keep creating
-# new tokens.
-ROUNDS_MAX = 5
 # These tokens are saved in a node's data directory. The cluster state does not record which node
 # holds each token, so all of them are treated as stolen.
 _ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
@@ -38,11 +34,11 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
     ]
     # Revoke the other tokens first, because an attacker may have filled the token table, leaving no
     # room for a new token.
-    revoke_others(settings.client, [*keep, own])
+    settings.client.revoke_tokens([*keep, own])
     if own not in keep:
         description = tokens[own].description if own in tokens else ""
         keep.append(_replace_own(settings, description, stolen_node_id))
-        revoke_others(settings.client, keep)
+        settings.client.revoke_tokens(keep)
     if keep_tokens:
         note(
             f"removed the tokens that Cube wrote to {OPERATOR_TOKEN_FILE} files; others stay valid"
@@ -51,24 +47,6 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
     else:
         note("removed all other API tokens; create new ones with cube token create")
     return keep
-
-
-def revoke_others(client: Client, keep: Sequence[str]) -> None:
-    """Remove all API tokens except those in `keep`, which must include the caller's token."""
-    from cube.model.levels import OWNERSHIP
-
-    if client.settings().feature_level >= OWNERSHIP:
-        client.revoke_tokens(keep)
-        return
-    for _ in range(ROUNDS_MAX):
-        others = [token.id for token in client.tokens() if token.id not in keep]
-        if not others:
-            return
-        for id_ in others:
-            client.remove_token(id_)
-    raise CommandError(
-        FAILED, "new API tokens keep appearing", hint="cube cluster rotate-ca --revoke-tokens"
-    )
 
 
 def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> str:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from http import HTTPStatus
-
 import click
 
 from cube.cli.backup_time import diverged_warnings, restore_hints
@@ -11,10 +9,9 @@ from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError, clean
+from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
@@ -198,7 +195,6 @@ def node_rm(
     """
     from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
     from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
-    from cube.model.levels import OWNERSHIP
 
     if keep_tokens and not compromised:
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
@@ -210,26 +206,14 @@ def node_rm(
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
-    is_forced = compromised and client.settings().feature_level >= OWNERSHIP
-    if is_forced:
+    if compromised:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
     # The API refuses to remove a ready node, so do not ask then. It may remove a suspect one, which
     # is how a dead node is shown when too many have failed at once.
     if consequences and (compromised or view.status != "ready"):
         confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, view.id) if compromised else []
-    try:
-        changed = client.remove_node(name, compromised=is_forced)
-    except ApiProblem as problem:
-        is_too_early = compromised and not is_forced and view.status not in ("down", "left")
-        if not is_too_early or problem.status != HTTPStatus.CONFLICT:
-            raise
-        raise CommandError(
-            CONFLICT,
-            f"{view.name} was not removed and still has access: {problem}",
-            "a running node can be removed only after the upgrade from 0.2.0 is complete",
-            "turn its host off or disconnect it, wait until it is down, and run this again",
-        ) from problem
+    changed = client.remove_node(name, compromised=compromised)
     print_json_result(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
@@ -243,7 +227,7 @@ def node_rm(
                 "cube cluster rotate-ca --revoke-tokens"
             )
         return
-    if is_forced and yes:
+    if yes:
         note(STILL_RUNNING)
     note("change these, because they were readable there:")
     for line in advice:
@@ -254,15 +238,12 @@ def node_rm(
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the volumes that would be lost with a node."""
-    from cube.model.levels import KEPT_DATA
 
     volumes = [volume for volume in client.volumes() if volume.node_id == node.id]
     owners = [f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}" for volume in volumes]
     if not owners:
         return []
     effect = "tasks that use them wait until you run cube volume recover"
-    if client.settings().feature_level < KEPT_DATA:
-        effect = "tasks that use them start on other nodes with empty volumes; cube stop JOB prevents that"
     count = plural(len(owners), "volume")
     loss = f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
     return [loss, effect, *restore_hints(volumes)]
@@ -288,12 +269,7 @@ def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[s
 
 def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the data on a node that is kept although no job uses it."""
-    try:
-        retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
-    except ApiProblem as problem:
-        if problem.status not in (400, 404):
-            raise
-        return []  # older releases keep no such records
+    retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
     used = {one.name for one in client.volumes() if one.node_id == node.id}
     names = sorted({one.name for one in retired if one.node_id == node.id} - used)
     copies = [one for one in set_aside if one.node_name == node.name and not one.expires_at]

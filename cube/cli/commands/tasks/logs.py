@@ -15,7 +15,7 @@ from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import PALETTE, Style, note
 from cube.client.client import Client
-from cube.client.errors import ApiProblem, ClientError
+from cube.client.errors import ClientError
 from cube.client.logs import is_refusal
 from cube.model.views.tasks import LogLine, TaskView
 
@@ -188,13 +188,6 @@ def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) ->
                 note(clean(f"cube: {notice.node}: {notice.text}"))
                 is_incomplete = not follow
     except ClientError as error:
-        if isinstance(error, ApiProblem) and error.code in ("no_route", "unknown_parameter"):
-            raise CommandError(
-                FAILED,
-                "the agent is too old for this version of cube logs",
-                "it cannot send output line by line",
-                "upgrade the agent, or read one task with `cube logs TASK | cat`",
-            ) from None
         if is_refusal(error):
             raise
         note(f"cube: {clean(str(error))}")

@@ -19,7 +19,6 @@ from cube.cli.exits import CONFLICT, USAGE, CommandError
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import note, out
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.client.port_forward import PortForwarder, listen
 from cube.model.parsing.addresses import PORT_MAX
 
@@ -109,14 +108,8 @@ def _check(client: Client, target: str, port: str) -> tuple[str, int]:
 
     No connection is made, because some servers, such as debuggers, accept only one.
     """
-    try:
-        with contextlib.closing(client.tunnel(target, port, is_dry_run=True)) as tunnel:
-            return tunnel.task, tunnel.port
-    except ApiProblem as problem:
-        if problem.code != "no_route":
-            raise
-        why = "it runs an older version of Cube"
-        raise CommandError(CONFLICT, "this node cannot forward ports", why, "upgrade it") from None
+    with contextlib.closing(client.tunnel(target, port, is_dry_run=True)) as tunnel:
+        return tunnel.task, tunnel.port
 
 
 def _listen(port: int, name: str, remote: str) -> list[socket.socket]:

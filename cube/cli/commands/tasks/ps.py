@@ -19,7 +19,6 @@ from cube.cli.output import (
     terminal_width,
 )
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.model.parsing.addresses import join_address
 from cube.model.units import plural
 from cube.model.views.jobs import JobView
@@ -62,12 +61,7 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
 
 def _print_failures(client: Client, job: str, node: str) -> None:
     """Print the job's newest failed attempts, but of a crash loop only the first few."""
-    try:
-        found = client.failures(job)
-    except ApiProblem as problem:
-        if problem.code == "no_route":  # the agent is of an older release
-            return
-        raise
+    found = client.failures(job)
     node = node and client.node(node).name
     items = [item for item in found.items if node in ("", item.node)]
     shown = [item for item in items if not item.repeat or item is items[-1]][-FAILURES_SHOWN_MAX:]

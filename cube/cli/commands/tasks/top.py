@@ -214,10 +214,7 @@ def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
 
 
 def _host_cells(node: NodeView) -> list[str]:
-    """Return the table cells for a node's used cores, total cores, used memory and total memory.
-
-    Older agents do not report the totals.
-    """
+    """Return the table cells for a node's used cores, total cores, used memory and total memory."""
     used, host = node.used, node.host
     if used is None:
         return ["–"] * 4

@@ -44,9 +44,9 @@ class Made(msgspec.Struct, frozen=True):
     interface: str = ""
     number: int = 0
     endpoints: dict[str, str] = {}  # endpoints configured in WireGuard, by public key
-    # Tasks that were started by an older release and therefore use a MAC address chosen by the
-    # container engine. None if this record was written by the older release.
-    unbound: tuple[TaskId, ...] | None = None
+    # Tasks that release 0.3.0 found without a secret MAC address (see agent.offline.old_data). After
+    # a downgrade, it would assume that of every task if this key were missing.
+    unbound: tuple[TaskId, ...] = ()
 
 
 class LinuxNetwork:
@@ -65,7 +65,6 @@ class LinuxNetwork:
         self.identities = TaskIdentities(disk)
         # the most recently applied MAC addresses, keyed by IP address
         self._macs: dict[str, str] = {}
-        self.unbound: tuple[TaskId, ...] = ()  # current tasks that have no secret MAC address
         self._owner = owner[:OWNER_LENGTH_MAX]
         self._interface = interface
         self._port = port
@@ -184,13 +183,9 @@ class LinuxNetwork:
                 record = Made()
             if not record.number:
                 self._remove_stale_networks(names)
-                record = Made(names.interface, names.number, unbound=())
+                record = Made(names.interface, names.number)
                 self._disk.replace(RECORD_FILE, msgspec.json.encode(record))
-            if record.unbound is None or (self._table is None and _was_downgraded(names)):
-                older = tuple(task.task_id for task in wanted.local_tasks)
-                record = msgspec.structs.replace(record, unbound=older)
-                self._disk.replace(RECORD_FILE, msgspec.json.encode(record))
-            macs = self._mac_addresses(wanted, record.unbound or ())
+            macs = self._mac_addresses(wanted)
             self._names = names
             resolved = _resolved(wanted)
             own = host.ip_of(wanted.address)
@@ -214,20 +209,17 @@ class LinuxNetwork:
             if pins := links.pin_neighbours(names, macs, None if topology_changed else self._macs):
                 run("ip", "-batch", "-", text=pins)
             self._macs = macs
-            self.unbound = tuple(
-                sorted(task.task_id for task in wanted.local_tasks if task.address not in macs)
-            )
             if is_full_apply:
                 host.accept(names)
             if all(peer.address != links.UNRESOLVED for peer in resolved.peers):
                 self._applied = wanted
             return host.endpoints(before) - host.endpoints(wanted) if before is not None else set()
 
-    def _mac_addresses(self, wanted: NodeNetwork, unbound: tuple[TaskId, ...]) -> dict[str, str]:
+    def _mac_addresses(self, wanted: NodeNetwork) -> dict[str, str]:
         ids = {task.address: task.task_id for task in wanted.local_tasks}
         ids[probe_address(wanted.range, wanted.number)] = PROBE_ID
         mac_address = self.identities.mac_address
-        return {address: mac_address(id_) for address, id_ in ids.items() if id_ not in unbound}
+        return {address: mac_address(id_) for address, id_ in ids.items()}
 
     def _load(self, table: rules.Table, is_full_apply: bool) -> None:
         before, self._table = self._table, table
@@ -283,7 +275,6 @@ class LinuxNetwork:
         with self._lock:
             record = self._read_record()
             self._applied = self._names = None
-            self.unbound = ()
             if record.number:
                 self._remove(Names(record.interface, record.number))
                 self._disk.delete(RECORD_FILE)
@@ -325,15 +316,6 @@ def _unsupported_reason() -> str:
         return "the agent is not running as root"
     missing = sorted({PACKAGES[program] for program in REQUIRED_PROGRAMS if find(program) is None})
     return f"install {' '.join(missing)}" if missing else ""
-
-
-def _was_downgraded(names: Names) -> bool:
-    """Return True if the previous agent ran an older release.
-
-    This is detected from the nftables rules, because the older release may have left network.json
-    unchanged.
-    """
-    return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 
 
 def _read_host_state(names: Names) -> links.HostState:

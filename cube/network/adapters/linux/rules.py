@@ -121,11 +121,6 @@ def drop(name: str) -> str:
     return "".join(f"table {kind} {name}\ndelete table {kind} {name}\n" for kind in ("inet", "ip"))
 
 
-def lacks_bindings(listed: str) -> bool:
-    """Return True if the output of `nft list table` shows a table written by release 0.2.0."""
-    return bool(listed) and "set bound {" not in listed
-
-
 def _each(before: str, matches: list[str], verdict: str) -> str:
     """Return one rule for each of the alternative matches."""
     return "\n    ".join(f"{before} {match} {verdict}" for match in matches)
@@ -148,7 +143,7 @@ def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     iifname {{ {own} }} meta nfproto ipv6 drop
     iifname {{ {own} }} ip daddr 127.0.0.0/8 drop
     iifname {names.tunnel} ip saddr != {tasks_network(wanted.range)} drop
-    iifname {names.gateway} ip saddr != @unbound ether saddr . ip saddr != @bound drop
+    iifname {names.gateway} ether saddr . ip saddr != @bound drop
   }}
 """
 

@@ -70,8 +70,6 @@ def filled(
     yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
     bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
     yield NftSet("set", "bound", "type ether_addr . ipv4_addr", bound)
-    unbound = [task.address for task in wanted.local_tasks if task.address not in macs]
-    yield NftSet("set", "unbound", "type ipv4_addr", unbound)
     for name, has_tasks in (("open", True), ("closed", False)):
         matching = [entry for entry in wanted.published if bool(entry.endpoints) is has_tasks]
         taken = [f"{entry.protocol} . {entry.port}" for entry in matching]

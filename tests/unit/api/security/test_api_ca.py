@@ -21,7 +21,6 @@ from cube.client.credentials import Credentials
 from cube.model import commands as c
 from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.ids import ClusterId
-from cube.model.levels import OWNERSHIP
 from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import FIRST_OPERATOR, TokenRole, parse_api_token
@@ -121,13 +120,11 @@ async def test_api_token_cannot_be_derived_from_the_raft_log_and_the_cluster_key
     assert recomputed and created["id"] not in recomputed
 
 
-@pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
 async def test_revoking_with_keep_tokens_option_removes_only_the_initial_operator_token(
-    api: Served, level: int
+    api: Served,
 ) -> None:
     stored = create_token(TokenRole.OPERATOR, id_="0000000f")
     api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
-    api.world.state = msgspec.structs.replace(api.world.state, level=level)
     settings = Settings()
     settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
     await asyncio.to_thread(revoke_tokens, settings, keep_tokens=True)

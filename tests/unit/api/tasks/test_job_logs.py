@@ -403,17 +403,12 @@ async def test_revoking_token_ends_log_stream_on_every_node() -> None:
 @pytest.mark.parametrize(
     ("status", "answer", "expected"),
     [
-        (
-            404,
-            b'{"type":"","title":"","status":404,"detail":"","code":"no_route"}',
-            "runs Cube 0.1.0",
-        ),
         (429, b'{"type":"","title":"","status":429,"detail":"too many","code":"x"}', "too many"),
         (500, b"<html>", "HTTP status 500"),
         (200, b"nonsense\n", "cannot be read"),
         (200, b"x" * (job_logs.JSON_LINE_BYTES_MAX + 1), "too long"),
     ],
-    ids=["older", "busy", "stranger", "nonsense", "endless"],
+    ids=["busy", "stranger", "nonsense", "endless"],
 )
 async def test_error_from_another_node_is_reported_in_job_logs(
     status: int, answer: bytes, expected: str

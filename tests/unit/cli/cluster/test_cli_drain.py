@@ -126,21 +126,6 @@ async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_befor
         assert err_lines[-1].strip() == "cube node undrain n1"
 
 
-@pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.SUSPECT])
-async def test_removing_a_running_compromised_node_during_an_upgrade_says_what_to_do(
-    status: NodeStatus,
-) -> None:
-    world = World()
-    node = list(world.state.nodes.values())[-1]
-    world.do(c.SetNodeStatus(world.state.term, node.id, status, ""))
-    world.state = msgspec.structs.replace(world.state, level=1)
-    async with served(world) as api:
-        done = await cube(api, "node", "rm", node.name, "--compromised", "--yes")
-    assert done.code == 5, done.err
-    assert f"{node.name} was not removed and still has access: node {node.name} is " in done.err
-    assert "turn its host off" in done.err
-
-
 async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     world = World()

@@ -355,13 +355,12 @@ def test_restore_suggests_agent_install_when_the_node_can_run_as_a_service(tmp_p
     assert start_command("/var/lib/cube", " --insecure", tmp_path).startswith(manual)
 
 
-@pytest.mark.parametrize("level", [1, LEVEL])
-def test_restored_cluster_marks_its_volumes_as_lost(tmp_path: Path, level: int) -> None:
+def test_restored_cluster_marks_its_volumes_as_lost(tmp_path: Path) -> None:
     world = a_world()
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
     world.running(job_spec("wiki", db=db), "n2")
-    file = save(tmp_path / "s", msgspec.structs.replace(world.state, level=level))
+    file = save(tmp_path / "s", world.state)
     keys, directory = keys_file(tmp_path / "k"), tmp_path / "data"
     done = cube_alone(
         "cluster", "restore", file, "--data-dir", directory, "--keys", keys, "--insecure"
@@ -396,13 +395,22 @@ def test_restore_from_directory_skips_forged_backups_even_with_yes_flag(tmp_path
     assert ("newest" in state.job_names, state.trust.tokens) == (True, {})
 
 
-def test_unsigned_snapshot_is_restored_only_after_confirmation(tmp_path: Path) -> None:
+def test_unsigned_snapshot_is_never_restored(tmp_path: Path) -> None:
     file, directory = save(tmp_path / "s", a_world().state, None), tmp_path / "data"
     keys = keys_file(tmp_path / "k")
     command = ("cluster", "restore", file, "--keys", keys, "--data-dir", directory)
-    refused = cube_alone(*command)
-    assert (refused.code, "is not signed" in refused.err, directory.exists()) == (2, True, False)
-    assert cube_alone(*command, "--yes").code == 0
+    refused = cube_alone(*command, "--yes")
+    assert (refused.code, "is not signed" in refused.err, directory.exists()) == (1, True, False)
+
+
+@pytest.mark.parametrize("source", ["cube-2027-n1.snapshot", "."])
+def test_backup_from_before_level_4_is_refused(tmp_path: Path, source: str) -> None:
+    save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(a_world().state, level=3))
+    keys, directory = keys_file(tmp_path / "k"), tmp_path / "data"
+    done = cube_alone(
+        "cluster", "restore", tmp_path / source, "--keys", keys, "--data-dir", directory
+    )
+    assert (done.code, "with 0.3.0 first" in done.err, directory.exists()) == (1, True, False)
 
 
 def test_snapshot_with_wrong_signature_is_rejected_even_with_yes_flag(tmp_path: Path) -> None:
