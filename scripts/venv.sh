@@ -2,6 +2,7 @@
 # directory. `install [EXTRA]` installs Cube and its extras from pyproject.toml.
 set -euo pipefail
 export PATH # under `env -i`, bash does not export its default, but Python needs it to find itself
+unset PYTHONDONTWRITEBYTECODE # libraries are compiled on first use, which halves the installation
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 VENV=${CUBE_VENV:-$ROOT/.venv}
 BIN=$VENV/bin
@@ -14,28 +15,15 @@ lack() {
 # Find a suitable Python. If $PYTHON is set, consider only that one.
 find_python() {
   local candidate
-  for candidate in ${PYTHON:-python3 python3.11 python3.12 python3.13}; do
+  for candidate in ${PYTHON:-python3 /usr/bin/python3 python3.11 python3.12 python3.13 python3.14}; do
     if command -v "$candidate" >/dev/null &&
-      "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+      "$candidate" -c 'import os, sys; os.pidfd_open; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
       printf '%s\n' "$candidate"
       return
     fi
   done
-  lack "Python 3.11 or newer is needed${PYTHON:+, and $PYTHON is none}" \
+  lack "Cube needs Python 3.11 or newer with os.pidfd_open, which conda's builds lack${PYTHON:+ (tried $PYTHON)}" \
     "sudo apt-get install -y python3 python3-venv"
-}
-
-# installed VERSION: print the path of Python VERSION, if it can create virtual environments. PATH may contain
-# a version manager's shim that only prints installation instructions.
-installed() {
-  local candidate
-  for candidate in $(type -aP "python$1"); do
-    if "$candidate" -c "import ensurepip, sys; sys.exit('%d.%d' % sys.version_info[:2] != '$1')" 2>/dev/null; then
-      printf '%s\n' "$candidate"
-      return
-    fi
-  done
-  return 1
 }
 
 # Succeed if the virtual environment is complete, works, and uses $PYTHON where that is set.
@@ -73,7 +61,7 @@ install() {
   echo "Installing Cube and what it needs, which takes up to a minute …" >&2
   # An interrupted pip may leave half a package that counts as installed, so start over next time.
   trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
-  "$BIN/python" -m pip install -qq --disable-pip-version-check \
+  "$BIN/python" -m pip install -qq --no-compile --disable-pip-version-check \
     --constraint "$ROOT/scripts/constraints.txt" --editable "$want" ||
     lack "the packages could not be installed" "look at pip's message above; is the network there?"
   trap - INT TERM HUP

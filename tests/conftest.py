@@ -6,15 +6,16 @@ import gc
 import os
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support import programs
 from tests.support.environment import isolate_process
-from tests.support.suites import QUARANTINED
-
-QUARANTINE_PREFIX = "quarantined: "
+from tests.support.suites import UNIT_FOLDERS
+from tests.support.timing import Timing
 
 # Disable Hypothesis's deadlines and its check for slow tests, because they only reflect how busy
 # the machine is.
@@ -33,6 +34,12 @@ settings.load_profile(os.environ.get("CUBE_TEST_SEEDS", "fixed"))
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="count a skipped test as a failure")
+    parser.addoption("--times", type=Path, metavar="FILE", help="record each test file's time")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if output := config.getoption("times"):
+        config.pluginmanager.register(Timing(output))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -45,14 +52,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("root") and os.geteuid() != 0:
             item.add_marker(pytest.mark.skip(reason="needs root"))
-        if reason := QUARANTINED.get(item.nodeid):
-            item.add_marker(pytest.mark.xfail(reason=QUARANTINE_PREFIX + reason, strict=False))
+        for marker in item.iter_markers("needs"):
+            if reason := programs.why_missing(*marker.args):
+                item.add_marker(pytest.mark.skip(reason=reason))
 
 
 def pytest_collection_finish() -> None:
     """Exclude the loaded modules and tests from garbage collection. This saves 10% of the run time."""
     gc.freeze()
     gc.set_threshold(700, 10, 100)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    is_unit = item.nodeid.startswith(UNIT_FOLDERS)
+    check = programs.forbid_system_tool if is_unit else programs.skip_if_missing
+    with programs.checking_programs(check):
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -86,11 +102,7 @@ def _skip_reason(report: pytest.TestReport | pytest.CollectReport) -> str:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the reasons for skips, and the outcome of each quarantined test."""
+    """List the reasons for skips."""
     stats = terminalreporter.stats
     for reason, count in Counter(map(_skip_reason, stats.get("skipped", []))).most_common():
         terminalreporter.line(f"skipped {count}: {reason}")
-    for key, outcome in (("xfailed", "failed"), ("xpassed", "passed")):
-        for report in stats.get(key, []):
-            if report.wasxfail.startswith(QUARANTINE_PREFIX):
-                terminalreporter.line(f"{report.nodeid} {outcome}; {report.wasxfail}")

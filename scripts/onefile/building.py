@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import shutil
 import subprocess
 import tempfile
 from pathlib import Path
@@ -23,6 +24,8 @@ def identify() -> tuple[str, str]:
     """Return Cube's version including the commit hash, and the commit's date."""
     match = re.search(r'(?m)^__version__ = "(.*)"$', (ROOT / "cube" / "__init__.py").read_text())
     assert match is not None
+    if not (ROOT / ".git").exists() or not shutil.which("git"):
+        return match[1], "development"
     git = ["git", "-C", str(ROOT)]
     command = [*git, "log", "-1", "--format=%h %cs", "--abbrev=10"]
     found = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()

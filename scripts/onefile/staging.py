@@ -89,6 +89,10 @@ def download(pins: list[Pin], cache: Path) -> dict[str, Path]:
 
 def read_conda(path: Path) -> Files:
     """Yield the files of a conda-forge package, resolving symbolic links."""
+    if not zipfile.is_zipfile(path):  # the older format, .tar.bz2
+        with tarfile.open(path) as tar:
+            yield from _members(tar)
+        return
     with zipfile.ZipFile(path) as packed:
         for part in packed.namelist():
             if part.endswith(".tar.zst"):

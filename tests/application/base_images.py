@@ -1,24 +1,22 @@
 """Build the test application's base images from Debian packages and PyPI, without a registry.
 
 Each image has the same user, volume, entrypoint and stop signal as the official image of that name.
-Packages are only unpacked, which takes seconds. The file systems are cached in ~/.cache/cube-tests.
+Packages are only unpacked, which takes seconds. The images are cached in ~/.cache/cube-tests.
 """
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import hashlib
-import io
+import json
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-
-import docker
+from typing import Any
 
 HERE = Path(__file__).parent
 REQUIREMENTS = HERE / "notes" / "app" / "requirements.txt"
@@ -28,14 +26,15 @@ COMMON = ("dash", "coreutils", "libc-bin")
 UNUSED = re.compile(
     r"(libllvm|libz3|perl|libperl|locales|dpkg|debconf|postgresql-(client-)?common)"
 )
-PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+ENVIRONMENT = ("PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
+CREATED = "2026-01-01T00:00:00Z"
 ACCOUNTS = {"root": 0, "www-data": 33, "mysql": 997, "redis": 998, "postgres": 999}
 
 
 @dataclass(frozen=True)
 class BaseImage:
     packages: tuple[str, ...]
-    changes: tuple[str, ...] = ()  # Dockerfile instructions to apply to the image
+    config: dict[str, Any] = field(default_factory=dict)  # as in the OCI image specification
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
@@ -43,23 +42,27 @@ MARIADB, SQLITE = "base/mariadb:10", "base/sqlite:3"
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
-        (
-            "ENV PGDATA=/var/lib/postgresql/data",
-            "VOLUME /var/lib/postgresql/data",
-            "STOPSIGNAL SIGINT",
-            'ENTRYPOINT ["postgres-entrypoint"]',
-            'CMD ["postgres"]',
-        ),
+        {
+            "Env": [*ENVIRONMENT, "PGDATA=/var/lib/postgresql/data"],
+            "Volumes": {"/var/lib/postgresql/data": {}},
+            "StopSignal": "SIGINT",
+            "Entrypoint": ["postgres-entrypoint"],
+            "Cmd": ["postgres"],
+        },
     ),
     REDIS: BaseImage(
         ("redis-server", "gosu"),
-        (
-            "VOLUME /data",
-            "WORKDIR /data",
-            'CMD ["sh", "-c", "chown redis . && exec gosu redis redis-server --protected-mode no"]',
-        ),
+        {
+            "Volumes": {"/data": {}},
+            "WorkingDir": "/data",
+            "Cmd": [
+                "sh",
+                "-c",
+                "chown redis . && exec gosu redis redis-server --protected-mode no",
+            ],
+        },
     ),
-    NGINX: BaseImage(("nginx",), ("STOPSIGNAL SIGQUIT", 'CMD ["nginx", "-g", "daemon off;"]')),
+    NGINX: BaseImage(("nginx",), {"StopSignal": "SIGQUIT", "Cmd": ["nginx", "-g", "daemon off;"]}),
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
     MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
     SQLITE: BaseImage(("sqlite3",)),
@@ -71,14 +74,7 @@ def import_image(engine: str, name: str) -> None:
 
     The first call on a machine downloads the packages.
     """
-    repository, tag = name.split(":")
-    dockerfile = "\n".join([f"FROM {name}", f"ENV PATH={PATH} LANG=C.UTF-8", *IMAGES[name].changes])
-    with contextlib.closing(docker.APIClient(base_url=engine, timeout=300)) as client:
-        client.import_image_from_file(str(_cached(name)), repository, tag)
-        steps = list(
-            client.build(fileobj=io.BytesIO(dockerfile.encode()), tag=name, rm=True, decode=True)
-        )
-    assert not any("error" in step for step in steps), steps
+    _run("docker", "--host", engine, "load", "--input", _cached(name))
 
 
 def _cached(name: str) -> Path:
@@ -95,9 +91,29 @@ def _cached(name: str) -> Path:
             tree = Path(work, "tree")
             _unpack(IMAGES[name].packages, Path(work), tree, cache / "lists")
             _configure(name, tree)
-            _run("tar", "-cf", f"{archive}.new", "-C", tree, ".")
+            _pack(name, tree, Path(f"{archive}.new"))
             Path(f"{archive}.new").rename(archive)
     return archive
+
+
+def _pack(name: str, tree: Path, archive: Path) -> None:
+    """Write the image as `docker save` would. Like a pulled image, it has one digest on all hosts."""
+    work = tree.parent
+    _run("tar", "-cf", work / "layer.tar", "-C", tree, ".")
+    with (work / "layer.tar").open("rb") as layer:
+        digest = hashlib.file_digest(layer, "sha256").hexdigest()
+    image = {
+        "architecture": _run("dpkg", "--print-architecture").strip(),
+        "os": "linux",
+        "created": CREATED,
+        "config": {"Env": ENVIRONMENT} | IMAGES[name].config,
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
+        "history": [{"created": CREATED}],
+    }
+    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
+    (work / "config.json").write_text(json.dumps(image))
+    (work / "manifest.json").write_text(json.dumps(manifest))
+    _run("tar", "-cf", archive, "-C", work, "manifest.json", "config.json", "layer.tar")
 
 
 def _unpack(packages: tuple[str, ...], work: Path, tree: Path, lists: Path) -> None:
@@ -112,8 +128,10 @@ def _unpack(packages: tuple[str, ...], work: Path, tree: Path, lists: Path) -> N
     _run(*apt, "download", *wanted, cwd=work)
     for package in sorted(work.glob("*.deb")):
         _run("dpkg-deb", "--extract", package, tree)
-    for unused in ("doc", "man", "locale", "info"):
+    for unused in ("doc", "man", "locale", "info", "zoneinfo/right"):
         shutil.rmtree(tree / "usr" / "share" / unused, ignore_errors=True)
+    for encodings in tree.glob("usr/lib/*/gconv"):
+        shutil.rmtree(encodings)
 
 
 def _configure(name: str, tree: Path) -> None:
@@ -157,3 +175,8 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
     return done.stdout
+
+
+if __name__ == "__main__":  # .ci/install fills the cache, so that no test has to wait for it
+    for image in (POSTGRES, REDIS, NGINX, DJANGO):
+        _cached(image)

@@ -15,11 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
 from tests.e2e.harness import ROOT
 from tests.faults.networked import Networked, networked
+from tests.support.programs import require
 
 HOSTS = (1, 2, 3)
 PRODUCTION_PORT, STAGING_PORT = 8080, 8081
@@ -123,8 +122,7 @@ def new_team(directory: Path, **variables: str) -> Iterator[Team]:
 
     `variables` are added to each agent's environment.
     """
-    if not shutil.which("apt-get") or not shutil.which("docker"):
-        pytest.skip("needs apt-get and docker's command line")
+    require("apt-get", "docker", "rsync", "restic", "curl")
     with networked(len(HOSTS), **variables) as cluster:
         # The other hosts receive this base image as part of the built images.
         import_image(cluster.network.engine(1), DJANGO)

@@ -1,6 +1,7 @@
 """Tests for a typical compose application on three hosts.
 
-The application consists of Django, PostgreSQL, Redis, a background worker and nginx.
+The application consists of Django, PostgreSQL, Redis, a background worker and nginx. These tests run
+it on a current Docker Engine, and the others in this folder on the installed one.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from tests.application.team import (
     import_public_images,
     new_team,
 )
+from tests.contract.private_engine import current_docker, has_containerd_store
 from tests.e2e.harness import wait_for
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
@@ -40,7 +42,8 @@ class Migration(migrations.Migration):
 
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
-    with new_team(tmp_path) as made:
+    with current_docker(), new_team(tmp_path) as made:
+        assert has_containerd_store(made.cluster.network.engine(1))
         yield made
 
 

@@ -31,7 +31,7 @@ services:
   old:
     image: {POSTGRES}
     volumes: [notes_before:/var/lib/postgresql/data]
-    healthcheck: {{test: [CMD, pg_isready], interval: 1s, retries: 60}}
+    healthcheck: {{test: [CMD, pg_isready], start_period: 60s}}
 volumes:
   notes_before: {{external: true}}
 """

@@ -11,7 +11,6 @@ import os
 import pty
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -28,6 +27,7 @@ from tests.documented.commands import PROMPT
 from tests.documented.pages import ROOT, read_page
 from tests.e2e.harness import wait_for
 from tests.faults.networks import CLIENTS
+from tests.support.programs import require
 from tests.support.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -122,8 +122,7 @@ class Reader:
 
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
-    if not shutil.which("psql") or not shutil.which("pg_dump"):
-        pytest.skip("needs PostgreSQL's client programs")
+    require("psql", "pg_dump")
     with new_team(tmp_path) as made:
         yield made
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +12,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import docker
 import pytest
+
+from tests.support.programs import PREFIXES, require
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("dockerd", "containerd", "ip", "busybox")
@@ -87,9 +89,7 @@ def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEn
     """
     if os.geteuid() != 0:
         pytest.skip("needs root and Docker")
-    path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
-    if missing := [name for name in PROGRAMS if not shutil.which(name, path=path)]:
-        pytest.skip(f"needs {', '.join(missing)}: apt-get install docker.io busybox-static")
+    require(*PROGRAMS)
     # tmp_path is too long to be used in a Unix socket path.
     home = Path(tempfile.mkdtemp(prefix="engine-"))
     engine = PrivateEngine(home, *flags, own_network=own_network)
@@ -99,3 +99,20 @@ def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEn
         yield engine
     finally:
         engine.stop()
+
+
+@contextlib.contextmanager
+def current_docker() -> Iterator[None]:
+    """Give the engines started in this block a current Docker with the containerd image store."""
+    programs = PREFIXES / "docker-trixie"
+    if not programs.is_dir():
+        pytest.skip("needs a current Docker Engine: run scripts/tools/current-docker")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(programs), prepend=os.pathsep)
+        patch.setenv("CUBE_TEST_IMAGE_STORE", "containerd")
+        yield
+
+
+def has_containerd_store(host: str) -> bool:
+    with contextlib.closing(docker.APIClient(base_url=host)) as client:
+        return ["driver-type", "io.containerd.snapshotter.v1"] in client.info()["DriverStatus"]

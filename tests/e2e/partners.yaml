@@ -5,7 +5,7 @@ services:
     image: busybox
     network_mode: "service:tunnel"
     command: ["sh", "-c", "mkdir /tmp/w; echo client > /tmp/w/index.html; exec httpd -f -p 9090 -h /tmp/w"]
-    healthcheck: { test: "wget -q -O - http://127.0.0.1:8080/hostname", interval: 1s, retries: 9 }
+    healthcheck: { test: "wget -q -O - http://127.0.0.1:8080/hostname", interval: 3s, retries: 3 }
   tunnel:
     image: busybox
     command: ["httpd", "-f", "-p", "8080", "-h", "/etc"]
@@ -13,4 +13,4 @@ services:
     image: busybox
     command: ["sleep", "1000"]
     init: true
-    healthcheck: { test: "wget -q -O - http://tunnel:9090/", interval: 1s, retries: 30 }
+    healthcheck: { test: "wget -q -O - http://tunnel:9090/", interval: 5s, retries: 6 }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from tests.support.s3 import CREDENTIALS, s3_server
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.docker,
-    pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic"),
+    pytest.mark.needs("restic"),
 ]
 
 

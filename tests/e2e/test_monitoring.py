@@ -24,9 +24,7 @@ from tests.support.ports import free_ports
 MONITORING = ROOT / "docs" / "monitoring"
 RULES: list[Json] = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
 DASHBOARD: Json = json.loads((MONITORING / "grafana.json").read_text())
-needs_prometheus = pytest.mark.skipif(
-    shutil.which("prometheus") is None, reason="needs prometheus and promtool (Debian: prometheus)"
-)
+needs_prometheus = pytest.mark.needs("prometheus")
 # An application that exports a single metric.
 APPLICATION = """
 import http.server, os

@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.e2e,
     pytest.mark.root,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(shutil.which("zstd") is None, reason="needs zstd"),
+    pytest.mark.needs("zstd", "busybox", "ip"),
 ]
 DOCKERFILE = ROOT / "scripts" / "image" / "Dockerfile"
 HELLO = "cube run --yes --name hi -- sh -c 'echo $$ >/tmp/pid; exec sleep 100000'"

@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -281,10 +282,20 @@ def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
         assert {task_identity(task) for task in cluster.serving("hello", 3)} == before
 
 
+@pytest.fixture(scope="module")
+def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
+    """Yield one node for the remaining tests, which neither kill nor reconfigure it."""
+    cluster = TestCluster(tmp_path_factory.mktemp("single"), {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
+    try:
+        cluster.form(1)
+        yield cluster
+    finally:
+        cluster.stop()
+
+
 def test_run_command_explains_why_job_cannot_be_placed_and_exits_with_code_3(
-    cluster: TestCluster,
+    single: TestCluster,
 ) -> None:
-    cluster.form(1)
     big = """
 name = "big"
 type = "service"
@@ -294,19 +305,18 @@ command = ["sleep", "1000"]
 [groups.g.resources]
 memory = "900GiB"
 """
-    done = cluster.cube("run", "-", "--timeout", "1s", stdin=big.encode(), code=3)
+    done = single.cube("run", "-", "--timeout", "1s", stdin=big.encode(), code=3)
     assert "memory" in done.stderr
-    why = cluster.cube("why", "big").stdout
+    why = single.cube("why", "big").stdout
     assert "n1" in why
     assert "memory" in why
     assert "try:" in why
-    pending = cluster.cube_json("ps", "big")["items"]
+    pending = single.cube_json("ps", "big")["items"]
     assert [(t["name"], t["state"]) for t in pending] == [("big.g.0", "pending")]
 
 
-def test_run_command_reports_failed_batch_job_and_exits_with_code_1(cluster: TestCluster) -> None:
-    cluster.form(1)
-    done = cluster.cube(
+def test_run_command_reports_failed_batch_job_and_exits_with_code_1(single: TestCluster) -> None:
+    done = single.cube(
         "run",
         "-",
         "--timeout",
@@ -320,8 +330,7 @@ def test_run_command_reports_failed_batch_job_and_exits_with_code_1(cluster: Tes
     assert "bad.g.0: failed, exited with code 1" in done.stderr
 
 
-def test_run_command_fails_and_shows_last_output_when_service_crashes(cluster: TestCluster) -> None:
-    cluster.form(1)
+def test_run_command_fails_and_shows_last_output_when_service_crashes(single: TestCluster) -> None:
     good = b"""
 name = "site"
 type = "service"
@@ -332,47 +341,44 @@ restart = { attempts = 1, delay = "100ms" }
 update = { min_healthy = "2s" }
 """
     bad = good.replace(b"good; sleep 1000", b"no DATABASE_URL; sleep 0.3; exit 3")
-    failed = cluster.cube("run", "-", stdin=bad, code=1).stderr
+    failed = single.cube("run", "-", stdin=bad, code=1).stderr
     assert "error: site v1 failed" in failed
     assert "exited with code 3" in failed
     assert "  no DATABASE_URL" in failed
     assert "cube logs site --version 1" in failed
-    cluster.cube("run", "-", stdin=good)
-    failed = cluster.cube("run", "-", stdin=bad, code=1).stderr
+    single.cube("run", "-", stdin=good)
+    failed = single.cube("run", "-", stdin=bad, code=1).stderr
     assert "error: site v3 failed; rolled back to v2" in failed
     assert "  no DATABASE_URL" in failed
-    assert "no DATABASE_URL" in cluster.cube("logs", "site", "--version", "3").stdout
-    assert "no DATABASE_URL" in cluster.cube("deployment", "show", "site.v3").stdout
-    assert "v3 failed and is rolled back to v2" in cluster.cube("status", "site").stdout
+    assert "no DATABASE_URL" in single.cube("logs", "site", "--version", "3").stdout
+    assert "no DATABASE_URL" in single.cube("deployment", "show", "site.v3").stdout
+    assert "v3 failed and is rolled back to v2" in single.cube("status", "site").stdout
 
 
 def test_ad_hoc_command_runs_in_the_current_directory_if_the_task_can_access_it(
-    cluster: TestCluster,
+    single: TestCluster,
 ) -> None:
-    cluster.form(1)
-    cluster.directory.joinpath("here").touch()
-    stderr = cluster.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")
-    is_open = f"the command runs in {cluster.directory}" in stderr
+    single.directory.joinpath("here").touch()
+    stderr = single.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")
+    is_open = f"the command runs in {single.directory}" in stderr
     assert is_open or "in an empty directory of its own; the account that tasks run as" in stderr
-    wait_for("it has looked", lambda: not is_open or "here" in cluster.cube("logs", "x").stdout)
+    wait_for("it has looked", lambda: not is_open or "here" in single.cube("logs", "x").stdout)
 
 
-def test_batch_job_runs_to_completion(cluster: TestCluster) -> None:
-    cluster.form(1)
-    done = cluster.cube("run", str(EXAMPLES / "batch.toml"))
+def test_batch_job_runs_to_completion(single: TestCluster) -> None:
+    done = single.cube("run", str(EXAMPLES / "batch.toml"))
     assert "complete" in done.stderr
-    job = cluster.cube_json("status", "primes")
+    job = single.cube_json("status", "primes")
     assert job["status"] == "completed"
     counts = job["groups"].values()
     assert sum(group["completed"] for group in counts) == sum(group["count"] for group in counts)
-    assert "completed, 0 failed" in cluster.cube("ps", "primes").stderr
-    again = cluster.cube("run", str(EXAMPLES / "batch.toml"))
+    assert "completed, 0 failed" in single.cube("ps", "primes").stderr
+    again = single.cube("run", str(EXAMPLES / "batch.toml"))
     assert "is unchanged" in again.stderr
 
 
-def test_agent_reports_busy_port_and_locked_data_directory(cluster: TestCluster) -> None:
-    cluster.form(1)
-    node = cluster.nodes[0]
+def test_agent_reports_busy_port_and_locked_data_directory(single: TestCluster) -> None:
+    node = single.nodes[0]
     spare = [str(p) for p in free_ports(3)]
     ports = ["--raft", spare[1], "--gossip", spare[2]]
     other = ["agent", "--insecure", "--data-dir", str(node.directory.with_name("d2"))]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import struct
 import subprocess
 from pathlib import Path
+
+from tests.support.programs import why_missing
 
 _SOURCE = Path(__file__).with_name("clockstep.c")
 _LIBRARY = "clockstep.so"
@@ -13,7 +14,7 @@ _LIBRARY = "clockstep.so"
 
 def why_no_clocks() -> str:
     """Return the reason why clocks cannot be skewed on this machine, or "" if they can."""
-    return "" if shutil.which("cc") else "needs cc, to build a wrong clock"
+    return why_missing("cc")
 
 
 def build(directory: Path) -> None:

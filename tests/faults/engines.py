@@ -17,9 +17,10 @@ import docker
 from tests.e2e.harness import wait_for
 from tests.faults.networks import Hosts, why_no_hosts
 from tests.raft.disks import Disk
+from tests.support.programs import why_missing
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-PROGRAMS = ("dockerd", "nft", "iptables", "wg")
+PROGRAMS = ("dockerd", "busybox", "nft", "iptables", "conntrack", "wg", "wireguard-go", "rsync")
 
 
 class HostsWithEngines(Hosts):
@@ -128,5 +129,4 @@ def _script(args: list[str], before: list[str] | None = None) -> None:
 
 def why_no_engines() -> str:
     """Return the reason why this machine cannot run per-host engines, or "" if it can."""
-    missing = [program for program in PROGRAMS if shutil.which(program) is None]
-    return f"needs {', '.join(missing)}" if missing else why_no_hosts()
+    return why_missing(*PROGRAMS) or why_no_hosts()

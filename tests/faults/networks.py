@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import shutil
 import socket
 import subprocess
 import threading
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.support.ports import free_ports
+from tests.support.programs import why_missing
 
 _CLONE_NEWNET = 0x40000000
 _NAMESPACES = Path("/run/netns")
@@ -195,9 +195,8 @@ def why_no_hosts() -> str:
     """Return the reason why this machine cannot simulate hosts, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to make hosts of network namespaces"
-    for command in ("ip", "nft", "nsenter"):
-        if shutil.which(command) is None:
-            return f"needs {command}"
+    if reason := why_missing("ip", "nft", "nsenter"):
+        return reason
     try:
         Hosts(1).close()
     except (OSError, subprocess.CalledProcessError) as error:

@@ -12,9 +12,9 @@ services:
     depends_on: [db]
     healthcheck:
       test: ["CMD-SHELL", "wget -q -O /dev/null http://db:5432"]
-      interval: 1s
+      interval: 5s
       timeout: 3s
-      retries: 10
+      retries: 3
     deploy:
       replicas: 3
       update_config: { order: start-first, parallelism: 2, monitor: 1s }

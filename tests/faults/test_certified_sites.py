@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 import ssl
 from pathlib import Path
 
@@ -13,7 +12,8 @@ from tests.faults.cluster import Agent
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import Networked, networked
 from tests.faults.test_sites import HOST, IMAGE, JOB, import_proxy
-from tests.support.pebble import Pebble, is_installed
+from tests.support.pebble import Pebble
+from tests.support.programs import require
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 OUTSIDE = "10.99.0.250"
@@ -47,8 +47,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("hosts")
 def test_ingress_proxy_on_every_node_presents_a_trusted_acme_certificate(tmp_path: Path) -> None:
-    if shutil.which("caddy") is None or not is_installed():
-        pytest.skip("needs caddy and pebble")
+    require("caddy", "pebble")
     with networked(2) as cluster:
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))

@@ -35,11 +35,11 @@ services:
     <<: *web
     container_name: blog
     cap_add: [NET_ADMIN]
-    healthcheck: { test: "wget -qO- one/passwd search.main/passwd", interval: 1s, retries: 30 }
+    healthcheck: { test: "wget -qO- one/passwd search.main/passwd", interval: 5s, retries: 6 }
   search.main:
     <<: *web
     hostname: "queue{{.Task.Slot}}"
-    healthcheck: { test: "wget -qO- one/passwd", interval: 1s, retries: 30 }
+    healthcheck: { test: "wget -qO- one/passwd", interval: 5s, retries: 6 }
 """
 GATE = """
 name: gate

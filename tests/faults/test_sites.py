@@ -22,6 +22,7 @@ import pytest
 from cube.model.network.ingress import INGRESS_JOB
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
+from tests.support.programs import require
 from tests.support.site_certificates import signed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
@@ -210,8 +211,7 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    if shutil.which("caddy") is None:
-        pytest.skip("needs caddy")
+    require("caddy")
     with networked(2) as cluster:
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
 
 import pytest
 
@@ -13,9 +11,7 @@ from tests.support.systemd_host import CUBE, SystemdHost, systemd_hosts, until
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.root,
-    pytest.mark.skipif(
-        os.geteuid() != 0 or not shutil.which("systemctl"), reason="needs root and systemd"
-    ),
+    pytest.mark.needs("systemctl", "ip", "nft", "sysctl"),
 ]
 WAIT_S = 60.0
 JOB = """

@@ -1,19 +1,18 @@
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 
 import pytest
 
 from tests.faults.networks import why_no_hosts
 from tests.network.lab import Lab
+from tests.support.programs import why_missing
 
 
 def skip_reason() -> str:
     """Return the reason why this machine cannot run the network tests, or "" if it can."""
-    for command in ("wg", "iptables", "conntrack"):
-        if shutil.which(command) is None:
-            return f"needs {command}"
+    if reason := why_missing("wg", "iptables", "conntrack"):
+        return reason
     return why_no_hosts()
 
 

@@ -16,6 +16,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.programs import why_missing
+
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = 2  # also discard journal records that have not reached the disk
 # The long commit interval prevents automatic writeback, so only synced data survives.
@@ -68,9 +70,8 @@ def why_unavailable(directory: Path) -> str:
     """Return the reason why this machine cannot simulate power cuts, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to mount disks that can lose power"
-    for command in ("mkfs.ext4", "mount", "umount"):
-        if shutil.which(command) is None:
-            return f"needs {command}"
+    if reason := why_missing("mkfs.ext4", "mount", "umount"):
+        return reason
     disk: Disk | None = None
     try:
         disk = Disk(directory / "probe", 8)

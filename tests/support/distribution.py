@@ -11,9 +11,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from tests.support.ports import free_ports
+from tests.support.programs import require
 
 WAIT_S = 30.0
 PROGRAMS = ("docker-registry", "skopeo")
@@ -61,8 +60,7 @@ def distribution(home: Path) -> Iterator[Distribution]:
 
     Skip the test if `docker-registry` is not installed.
     """
-    if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
-        pytest.skip(f"try: sudo apt-get install -y {' '.join(missing)}")
+    require(*PROGRAMS)
     [port] = free_ports(1)
     registry = Distribution(home, port)
     config = home / "registry.yml"

@@ -16,6 +16,7 @@ DOWNLOAD_PREFIXES = ("PIP_", "SSL_CERT_", "HTTPS_PROXY", "https_proxy")
 LOOPBACK = ",".join(["localhost", "::1", *(f"127.0.0.{last}" for last in range(1, 10))])
 FIXED = {
     "LANG": "C.UTF-8",
+    "OPENBLAS_NUM_THREADS": "1",  # otherwise each import of numpy starts threads that spin
     "no_proxy": LOOPBACK,
     # This machine may be running a real cluster and a real Docker engine. Tests must not connect to
     # either.

@@ -1,13 +1,69 @@
-"""Find the programs that scripts/tools/conda-programs installs."""
+"""Find the system tools that tests need, and skip the tests whose tools are missing."""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
-PREFIXES = Path("~/.cache/cube-tests").expanduser()
+import pytest
+
+PREFIXES = Path("~/.cache/cube-tests").expanduser()  # see scripts/tools/conda-programs
+_LINES = Path(__file__).with_name("packages.txt").read_text().splitlines()
+_ROWS = [line.partition("#")[0].split() for line in _LINES]
+PACKAGES = {program: row[0] for row in _ROWS for program in row[1:]}
+# Debian cannot be installed without these, so even unit tests may run them.
+ESSENTIAL = frozenset({"bash", "env", "false", "sh", "sleep", "tar"})
 
 
 def find_program(name: str) -> str | None:
-    """Return the path of the pinned build of a program, or else of the one on PATH, or None."""
-    return shutil.which(name, path=PREFIXES / name / "bin") or shutil.which(name)
+    """Return the path of the pinned build of a program, or else of the installed one, or None."""
+    directories = [str(PREFIXES / name / "bin"), *os.get_exec_path(), "/usr/sbin", "/sbin"]
+    return shutil.which(name, path=os.pathsep.join(directories))
+
+
+def why_missing(*programs: str) -> str:
+    """Return a reason to skip that names the missing programs' packages, or "" if there are none."""
+    packages = {name: PACKAGES[name] for name in programs}
+    missing = sorted({package for name, package in packages.items() if not find_program(name)})
+    return f"needs apt-get install {' '.join(missing)}" if missing else ""
+
+
+def require(*programs: str) -> None:
+    """Skip the test unless all of the programs are installed."""
+    if reason := why_missing(*programs):
+        pytest.skip(reason)
+
+
+def skip_if_missing(program: str) -> None:
+    if program in PACKAGES:
+        require(program)
+
+
+def forbid_system_tool(program: str) -> None:
+    """Fail the test unless the program is essential, is Python's, or was written by the test."""
+    own = (os.path.dirname(sys.executable) + "/", tempfile.gettempdir() + "/")
+    name, path = os.path.basename(program), shutil.which(program)
+    is_system_tool = not path.startswith(own) if path else name in PACKAGES
+    if is_system_tool and name not in ESSENTIAL:
+        pytest.fail(f"a unit test ran {program}: use a fake, or move the test to tests/contract")
+
+
+@contextlib.contextmanager
+def checking_programs(check: Callable[[str], None]) -> Iterator[None]:
+    """Call `check` with each program that `subprocess` or asyncio is about to start."""
+    start = subprocess.Popen.__init__
+
+    def checked(self: subprocess.Popen[Any], args: Any, *rest: Any, **options: Any) -> None:
+        check(os.fsdecode(args[0] if isinstance(args, list | tuple) else args))
+        start(self, args, *rest, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "__init__", checked)
+        yield

@@ -25,7 +25,7 @@ import psutil
 
 from tests.faults.networks import remove_stale_namespaces
 from tests.support.environment import restore_signals
-from tests.support.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
+from tests.support.suites import ALL, CAMPAIGNS, CI, QUICK, TESTS, Suite
 
 ROOT = Path(__file__).resolve().parents[2]
 PR_SET_CHILD_SUBREAPER = 36
@@ -45,17 +45,19 @@ def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
     campaigns = "".join(f"\n  {name:<14}{item.summary}" for name, item in CAMPAIGNS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/test",
-        usage="%(prog)s [--all | --campaign NAME] [PATH ...] [pytest options]",
+        usage="%(prog)s [--all | --ci LEVEL | --campaign NAME] [PATH ...] [pytest options]",
         description=f"Run {QUICK.summary}, or the tests in the given paths.",
-        epilog=f"campaigns:{campaigns}\n\nscripts/test --other-pythons runs unit and property tests with "
-        "each other Python.",
+        epilog=f"campaigns:{campaigns}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--all", action="store_true", help=f"run {ALL.summary}")
     choice.add_argument("--campaign", choices=CAMPAIGNS, metavar="NAME", help="run a long search")
+    choice.add_argument("--ci", choices=CI, help="run the last stage of .ci/run; needs root")
     chosen, rest = parser.parse_known_args(arguments)
+    if chosen.ci:
+        return CI[chosen.ci], rest
     return CAMPAIGNS[chosen.campaign] if chosen.campaign else ALL if chosen.all else QUICK, rest
 
 
@@ -83,9 +85,9 @@ def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
     """Run pytest and return its exit code, or 130 if a stop signal interrupted it."""
     # Run pytest in its own session, so that it has no controlling terminal (as in CI) and receives
     # each Ctrl-C only once.
-    pid = os.posix_spawn(
-        sys.executable, [sys.executable, "-m", "pytest", *arguments], environment, setsid=True
-    )
+    command = [sys.executable, "-m", "pytest", *arguments]
+    process = subprocess.Popen(command, env=environment, start_new_session=True)
+    pid = process.pid
     deadline: float | None = None
 
     def interrupt(*_: object) -> None:

@@ -1,12 +1,15 @@
-"""The suites that scripts/test runs, and the tests that are quarantined."""
+"""The suites that scripts/test runs."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
+# The tests in these folders may not run system tools.
+UNIT_FOLDERS = ("tests/property", "tests/tidy", "tests/releases", "tests/unit")
 
 
 @dataclass(frozen=True)
@@ -37,10 +40,8 @@ QUICK = Suite(
         "tests/contract/process/test_process_supervisor_start.py",
         "tests/contract/test_fake_driver_contract.py",
         "tests/contract/test_http_peers.py",
-        "tests/property",
-        "tests/tidy",
-        "tests/releases",
-        "tests/unit",
+        "tests/contract/tools",
+        *UNIT_FOLDERS,
     ),
     extra_workers=1,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
@@ -59,11 +60,96 @@ _SLOW_FIRST = (
 )
 _OTHERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")})
 ALL = Suite(
-    "every test that this machine can run (about 20 minutes on two cores)",
+    "every test that this machine can run (about 30 minutes on two cores)",
     tuple(f"tests/{name}" for name in dict.fromkeys([*_SLOW_FIRST, *_OTHERS])),
     extra_workers=2,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
 )
+
+# The gate runs one end-to-end test of each feature. Add a line when you add a feature.
+FEATURES = {
+    "backups": (
+        "tests/e2e/jobs/test_volume_backup.py::test_restore_brings_back_what_the_before_command_wrote"
+    ),
+    "systemd": "tests/faults/test_systemd.py",
+    "parity with Docker Compose": "tests/faults/test_compose_differential.py",
+    "standbys and failover": "tests/faults/test_volume_failovers.py",
+    "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
+    "the single file": (
+        "tests/e2e/test_onefile.py::test_single_file_runs_processes_and_containers_on_host_without_python"
+    ),
+    "notifications": "tests/e2e/test_notifications.py",
+    "the network between tasks": (
+        "tests/faults/test_network_between_tasks.py::test_unpublished_port_in_the_task_network_is_forwarded_through_every_host"
+    ),
+    "sites and certificates": "tests/faults/test_certified_sites.py",
+    "upgrades": (
+        "tests/e2e/test_rolling_upgrade.py::test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks"
+    ),
+    "moving volumes": (
+        "tests/e2e/jobs/test_volume_move.py::test_task_keeps_its_last_write_when_its_volume_moves"
+    ),
+    "rollouts": "tests/e2e/jobs/test_rollouts.py::test_no_request_fails_during_rolling_update_under_load",
+    "autoscaling": "tests/e2e/test_autoscaling.py",
+    "the dashboard": "tests/e2e/test_dashboard_live.py",
+    "one-off commands": (
+        "tests/e2e/jobs/test_one_offs.py::test_container_has_the_groups_surroundings_and_never_outlives_its_client"
+    ),
+    "secrets and purging": (
+        "tests/e2e/jobs/test_compose.py::test_purge_of_a_running_job_deletes_its_volume_and_secret"
+    ),
+    "exec, cp and logs": "tests/e2e/jobs/test_remote_task_access.py",
+    "cron": "tests/e2e/jobs/test_cron.py::test_running_cron_job_continues_when_the_leader_dies",
+    "tokens and roles": (
+        "tests/e2e/trust/test_trust.py::test_secure_cluster_authenticates_users_and_enforces_roles"
+    ),
+    "key rotation": (
+        "tests/e2e/trust/test_stolen_node.py::test_all_keys_are_replaced_when_compromised_node_is_removed"
+    ),
+    "disaster recovery": (
+        "tests/e2e/test_raft_operations.py::test_secure_cluster_can_be_recovered_and_restored_from_backup"
+    ),
+    "monitoring": "tests/e2e/test_monitoring.py",
+    "the simulator": (
+        "tests/simulation/test_simulation.py::test_simulated_moves_drains_and_restores_lose_no_write"
+    ),
+}
+
+
+def _files(*folders: str) -> list[str]:
+    paths = (path for name in folders for path in (TESTS.parent / name).rglob("test_*.py"))
+    return sorted(str(path.relative_to(TESTS.parent)) for path in paths)
+
+
+def _account_dependent_unit_tests() -> list[str]:
+    """Return the files of unit tests that can skip, or that behave differently as root."""
+    signs = re.compile(rb"pytest\.skip|mark\.(skipif|root|needs)|gete?uid|support\.ipv6")
+    return [
+        path for path in _files(*UNIT_FOLDERS) if signs.search((TESTS.parent / path).read_bytes())
+    ]
+
+
+def _ci_suite(summary: str, *paths: str) -> Suite:
+    """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
+    paths = (*paths, *_account_dependent_unit_tests())
+    return replace(ALL, summary=summary, paths=paths, options=("--no-skips",))
+
+
+_CONTRACTS = sorted(
+    _files("tests/contract"), key=lambda path: ("/volumes/" not in path, "/docker/" not in path)
+)
+CI = {
+    "gate": _ci_suite(
+        "the contracts and one test of each feature",
+        *FEATURES.values(),
+        *(path for path in _CONTRACTS if not path.endswith("test_current_docker.py")),
+    ),
+    "full": _ci_suite(
+        "every test that the bare system did not cover",
+        *(path for path in ALL.paths if path not in (*UNIT_FOLDERS, "tests/contract")),
+        *_CONTRACTS,
+    ),
+}
 
 CAMPAIGNS = {
     "planted-bugs": Suite(
@@ -78,13 +164,3 @@ CAMPAIGNS = {
         environment={"CUBE_TEST_EXAMPLES": "5", "CUBE_TEST_SEEDS": "random"},
     ),
 }
-
-# Maps the pytest node id of each flaky test to the reason why it is quarantined. These tests still
-# run and are reported, but their failures do not fail the run.
-QUARANTINED: dict[str, str] = {
-    "tests/faults/test_network_between_tasks.py::"
-    "test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node": (
-        "gossip can suspect a restarted node again after it is ready, and the new task then goes elsewhere"
-    ),
-}
-QUARANTINED_MAX = 5

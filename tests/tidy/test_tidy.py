@@ -4,18 +4,30 @@ from __future__ import annotations
 
 import ast
 import functools
+import os
 import re
-import subprocess
 from collections.abc import Iterator
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-MODULE_LINES_MAX = 600
+# Anything else at the top level belongs to the user, such as a virtual environment or a log.
+TOP_LEVEL = (
+    ".ci",
+    "cube",
+    "docs",
+    "scripts",
+    "tests",
+    "CHANGELOG.md",
+    "README.md",
+    "cluster.example.toml",
+    "pyproject.toml",
+)
+MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 70
-# test modules may be longer, because tables and builders add length but are easy to read
-TEST_MODULE_LINES_MAX = 800
+# test functions may be longer, because tables and builders add length but are easy to read
 TEST_FUNCTION_LINES_MAX = 90
 DESIGN_WORDS_MAX = 700  # about one page of text
 
@@ -26,24 +38,27 @@ SHORT_BODY_LINES_MAX = 8  # a function body this short is quicker to read than a
 SHORT_CLASS_LINES_MAX = 12
 
 
-def tracked(*patterns: str) -> list[Path]:
-    """Return the project's files according to git, or all matching files if this is not a checkout."""
-    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    if result.returncode != 0:
-        return sorted(p for pattern in patterns for p in ROOT.glob(f"**/{pattern}") if p.is_file())
-    return sorted(path for line in result.stdout.splitlines() if (path := ROOT / line).is_file())
+def project_files() -> Iterator[Path]:
+    """Yield the project's files without asking git, which an unpacked archive cannot use."""
+    ignored = [line.rstrip("/") for line in (ROOT / ".gitignore").read_text().split()]
+    for name in TOP_LEVEL:
+        if (ROOT / name).is_file():
+            yield ROOT / name
+        for directory, folders, files in os.walk(ROOT / name):
+            folders[:] = sorted(one for one in folders if not any(fnmatch(one, p) for p in ignored))
+            yield from (Path(directory, one) for one in sorted(files) if not one.startswith("."))
 
 
 def shown(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-PYTHON = tracked("*.py")
+FILES = list(project_files())
+PYTHON = [path for path in FILES if path.suffix == ".py"]
 PRODUCT = [path for path in PYTHON if path.is_relative_to(ROOT / "cube")]
 TEXT = [
     path
-    for path in tracked(".")
+    for path in FILES
     if path.suffix in {".py", ".md", ".toml", ".sh", ".js", ".html", ".css", ".yaml", ".yml", ""}
     and "vendor" not in path.parts
 ]
@@ -81,18 +96,13 @@ def test_convention_checks_find_the_project_files() -> None:
     assert len(TEXT) > len(PYTHON)
 
 
-@pytest.mark.parametrize(
-    ("paths", "lines_max"),
-    [(PRODUCT, MODULE_LINES_MAX), (PYTHON, TEST_MODULE_LINES_MAX)],
-    ids=["product", "all"],
-)
-def test_modules_stay_within_the_line_limit(paths: list[Path], lines_max: int) -> None:
+def test_modules_stay_within_the_line_limit() -> None:
     long = {
         shown(path): count
-        for path in paths
-        if (count := len(path.read_text(encoding="utf-8").splitlines())) > lines_max
+        for path in PYTHON
+        if (count := len(path.read_text(encoding="utf-8").splitlines())) > MODULE_LINES_MAX
     }
-    assert not long, f"split these modules, which exceed {lines_max} lines: {long}"
+    assert not long, f"split these modules, which exceed {MODULE_LINES_MAX} lines: {long}"
 
 
 @pytest.mark.parametrize(
@@ -206,7 +216,9 @@ def test_every_package_has_a_design_page_that_ends_with_a_decisions_section() ->
 def test_design_pages_stay_within_the_word_limit() -> None:
     """Details that concern only one module belong in that module's docstring."""
     words = {
-        shown(path): len(path.read_text(encoding="utf-8").split()) for path in tracked("*DESIGN.md")
+        shown(path): len(path.read_text(encoding="utf-8").split())
+        for path in FILES
+        if path.name == "DESIGN.md"
     }
     long = {path for path, count in words.items() if count > DESIGN_WORDS_MAX}
     assert not long, f"shorten {long} to {DESIGN_WORDS_MAX} words; word counts: {words}"

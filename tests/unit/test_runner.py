@@ -12,10 +12,11 @@ import psutil
 import pytest
 
 from tests.e2e.harness import ROOT, WAIT_S, wait_for
+from tests.support import programs
 from tests.support.environment import isolated
 from tests.support.ports import SERVER_PORTS, worker_share
 from tests.support.runner import parse, pytest_arguments
-from tests.support.suites import ALL, CAMPAIGNS, QUARANTINED, QUARANTINED_MAX, QUICK
+from tests.support.suites import ALL, CAMPAIGNS, CI, QUICK
 
 LEAVES_A_DAEMON = """
 import os, subprocess, tempfile, time
@@ -126,18 +127,33 @@ def test_runner_translates_its_arguments_into_pytest_arguments(
 
 
 def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
-    for suite in (QUICK, ALL, *CAMPAIGNS.values()):
+    for suite in (QUICK, ALL, *CI.values(), *CAMPAIGNS.values()):
         assert [path for path in suite.paths if not (ROOT / path.partition("::")[0]).exists()] == []
     for path in (ROOT / "tests").rglob("test_*.py"):
         assert any(path.is_relative_to(ROOT / one) for one in ALL.paths), path
+        assert str(path.relative_to(ROOT)).startswith(QUICK.paths + CI["full"].paths), path
 
 
-def test_list_of_quarantined_tests_is_short_and_gives_reasons() -> None:
-    assert len(QUARANTINED) <= QUARANTINED_MAX
-    for test, reason in QUARANTINED.items():
-        file, *_, name = test.partition("[")[0].split("::")
-        assert f"def {name}(" in (ROOT / file).read_text()
-        assert reason
+def test_suites_name_only_existing_tests() -> None:
+    for path, _, name in (one.partition("::") for one in QUICK.paths + CI["gate"].paths):
+        assert not name or f"def {name}(" in (ROOT / path).read_text()
+
+
+@pytest.mark.parametrize("program", ["nft", "/usr/sbin/nft", "git"])
+def test_unit_test_fails_if_it_runs_a_system_tool(program: str) -> None:
+    with pytest.raises(pytest.fail.Exception, match=f"a unit test ran {program}"):
+        subprocess.run([program, "--version"], check=False)
+
+
+def test_other_test_skips_with_the_name_of_the_missing_package(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(programs, "find_program", lambda _: None)
+    with (
+        programs.checking_programs(programs.skip_if_missing),
+        pytest.raises(pytest.skip.Exception, match="install nftables"),
+    ):
+        subprocess.run(["nft", "--version"], check=False)
 
 
 def test_xdist_workers_get_disjoint_port_ranges(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -125,7 +125,7 @@ async def test_tool_reaches_nothing_outside_its_volumes_when_task_planted_links_
     assert [path.name for path in tmp_path.iterdir()] == ["secret"]
 
 
-@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+@pytest.mark.needs("rsync")
 async def test_rsync_keeps_owner_mode_attributes_and_devices_when_confined(
     rig: DockerRig, toolbox: Toolbox
 ) -> None:

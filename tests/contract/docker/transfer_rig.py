@@ -37,6 +37,7 @@ from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.core.transfer import FIRST_BYTE
 from tests.contract.docker_rig import IMAGE, DockerRig
 from tests.support.builders import Machine, facts, group, job
+from tests.support.programs import require
 from tests.support.raft_tls import Authority
 from tests.support.waiting import until
 
@@ -186,6 +187,7 @@ async def started_move(
     rig: DockerRig, directory: Path, *, has_tls: bool, options: VolumeOptions | None = None
 ) -> AsyncIterator[Move]:
     """Yield a move. With `options`, the volumes get these, and the move is not yet in the log."""
+    require("rsync")
     move = Move(rig, directory, has_tls=has_tls)
     protocols = {FIRST_BYTE: move.serving.admit}
     bind = BindSection(address=HOST, http=0)

@@ -9,7 +9,6 @@ import asyncio
 import gzip
 import json
 import os
-import shutil
 import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -27,6 +26,7 @@ from cube.model.security.trust import ApiToken, TokenRole, format_api_token, sec
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
 from tests.support.ports import free_port
+from tests.support.programs import require
 from tests.support.pushing import Image, image, index
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
@@ -106,8 +106,7 @@ def write_layout(directory: Path, whole: Image) -> None:
 
 
 async def test_skopeo_can_copy_list_and_delete_images(shop: RegistryUnderTest) -> None:
-    if shutil.which("skopeo") is None:
-        pytest.skip("skopeo is missing: apt-get install -y skopeo")
+    require("skopeo")
 
     async def skopeo(*argv: str, code: int = 0) -> str:
         return await shop.run("skopeo", "--insecure-policy", *argv, code=code)
@@ -159,8 +158,7 @@ async def test_skopeo_can_copy_list_and_delete_images(shop: RegistryUnderTest) -
 async def test_docker_cli_can_log_in_push_and_pull(
     shop: RegistryUnderTest, docker_host: str
 ) -> None:
-    if shutil.which("docker") is None:
-        pytest.skip("docker's command line is missing: apt-get install -y docker.io")
+    require("docker")
 
     async def docker(*argv: str, code: int = 0, stdin: bytes = b"") -> str:
         return await shop.run("docker", "-H", docker_host, *argv, code=code, stdin=stdin)

@@ -10,10 +10,12 @@ import pytest
 from cube.drivers.docker.engine.engine import Engine
 from tests.contract.docker_rig import DockerRig
 from tests.contract.volumes.backup_rig import BackupRig
+from tests.support.programs import require
 
 
 @pytest.fixture
 async def node(rig: DockerRig, tmp_path: Path) -> AsyncIterator[BackupRig]:
+    require("rsync", "restic")
     engine = Engine(rig.settings)
     node = BackupRig(rig, engine, tmp_path)
     yield node

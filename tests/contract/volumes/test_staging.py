@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import mmap
 import os
-import shutil
 import signal
 import sqlite3
 import sys
@@ -25,6 +24,7 @@ from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.volumes.adapters import staging
 from cube.volumes.core import staging_scripts
 from tests.contract.volumes.backup_rig import PATIENCE_MS, BackupRig, describe, plant_odd_files
+from tests.support.programs import require
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.docker
@@ -91,8 +91,7 @@ def around_freeze(
 
 
 async def test_copy_is_consistent_while_sqlite_commits(node: BackupRig) -> None:
-    if shutil.which("sqlite3") is None:
-        pytest.skip("try: sudo apt-get install -y sqlite3")
+    require("sqlite3")
     volume = await node.new_volume()
     writer = node.start(BANK, volume=volume, image=await node.toolbox.image("sqlite3"))
     await until((node.path(volume) / "busy").exists)

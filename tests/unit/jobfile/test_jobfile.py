@@ -272,7 +272,7 @@ def test_port_of_a_container_on_the_host_network_needs_no_target() -> None:
         (b"\xff", "(file)", "line 1, column 1"),
         (b'{\n"a": "\xff"}', "(file)", "line 2, column 7"),
         (b"[" * 100_000, "(file)", "nested too deeply"),
-        (b'{"a":' * 50_000, "(file)", "nested too deeply"),
+        (b'{"a":' * 50_000, "(file)", "is not "),  # Python 3.14 has the stack to reach the end
         (b"[]", "(file)", "must be a table, not a list"),
         (b"null", "(file)", "must be a table"),
         (b" " * 600_000, "(file)", "at most 524288"),
@@ -326,3 +326,9 @@ def test_job_diff_lists_each_changed_path() -> None:
         ("groups.web.count", 1, 3),
         ("groups.web.env.A", None, "b"),
     ]
+
+
+@pytest.mark.parametrize("key", [b"name", b"groups", b"labels", b"unknown"])
+def test_deeply_nested_but_valid_json_is_rejected(key: bytes) -> None:
+    with pytest.raises(BadConfig):
+        parse_json(b'{"%s":' % key + b'{"a":' * 20_000 + b"1" + b"}" * 20_001)

@@ -183,6 +183,10 @@ async def test_truncation_without_content_length_is_detected_by_missing_close_no
             if sends_close_notify:
                 with contextlib.suppress(OSError):
                     connection.unwrap()
+            else:
+                # Like TCP, accept the client's alert. A closed Unix socket would fail that write.
+                connection.shutdown(socket.SHUT_WR)
+                connection.recv(1024)
 
     def read() -> bytes:
         context = client_context(files / "ca.crt")

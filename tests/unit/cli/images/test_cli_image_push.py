@@ -137,6 +137,7 @@ def test_local_registry_does_not_trust_the_owner_uid_of_a_closed_client_socket()
 def test_local_registry_port_rejects_requests_from_browser_pages(sent: dict[str, str]) -> None:
     with image_registry() as registry, RegistryPort(lambda: Client([registry.address])) as port:
         request = urllib.request.Request(f"http://127.0.0.1:{port.port}/v2/", headers=sent)
-        with pytest.raises(urllib.error.HTTPError, match="403"):
+        with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
             urllib.request.urlopen(request)
+        refusal.value.close()
         assert not registry.tokens

@@ -23,6 +23,7 @@ from cube.cli.commands.completion_candidates import answer
 from cube.model import commands as c
 from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
+from tests.support.programs import skip_if_missing
 
 ROOT = Path(__file__).resolve().parents[3]
 # Cube never allows such a node name, but a malicious server at the agent's address could return it.
@@ -168,10 +169,8 @@ def _type_into_shell(
 
 
 def _shell(name: str) -> str:
-    found = shutil.which(name)
-    if found is None:
-        pytest.skip(f"there is no {name}")
-    return found
+    skip_if_missing(name)
+    return shutil.which(name) or name
 
 
 async def _add_node_with_hostile_name(api: Served) -> None:

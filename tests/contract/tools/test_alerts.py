@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 
-ALERTS = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "alerts.yml"
+ALERTS = Path(__file__).resolve().parents[3] / "docs" / "monitoring" / "alerts.yml"
 RULES: list[dict[str, Any]] = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 DAY_S = 86_400
 MINUTES = 90  # length of each scenario
@@ -239,7 +238,7 @@ def scenario(name: str, series: Mapping[str, str], tests: list[dict[str, Any]]) 
     return {"name": name, "interval": "1m", "input_series": entries, "alert_rule_test": tests}
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian: prometheus)")
+@pytest.mark.needs("promtool")
 def test_prometheus_alerts_fire_in_their_failure_scenarios_but_not_on_leader_failover(
     tmp_path: Path,
 ) -> None:

@@ -190,12 +190,14 @@ def test_unpacked_copy_that_is_a_symlink_is_not_run(host: Host, tmp_path: Path) 
     assert host.run("ps")[0] == ""
 
 
-def test_host_without_glibc_gets_a_clear_error(tmp_path: Path) -> None:
-    for number, shell in enumerate((["/bin/sh"], ["busybox", "sh"], ["bash", "--posix"])):
-        (directory := tmp_path / str(number)).mkdir()
-        host = Host(directory, shell, os.environ["PATH"], "#!/lib/no-such-loader\n")
-        out, err = host.run("ps")
-        assert out == "" and "this host has no glibc" in err
+@pytest.mark.parametrize(
+    "shell",
+    ["/bin/sh", "bash --posix", pytest.param("busybox sh", marks=pytest.mark.needs("busybox"))],
+)
+def test_host_without_glibc_gets_a_clear_error(tmp_path: Path, shell: str) -> None:
+    host = Host(tmp_path, shell.split(), os.environ["PATH"], "#!/lib/no-such-loader\n")
+    out, err = host.run("ps")
+    assert out == "" and "this host has no glibc" in err
 
 
 def test_unpacked_copy_is_not_run_if_its_owner_cannot_be_checked(tmp_path: Path) -> None:
