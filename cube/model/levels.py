@@ -149,8 +149,8 @@ def check_level(level: int) -> None:
         )
     if level < OLDEST_LEVEL:
         raise DataTooOld(
-            f"the data is in a format from before Cube {OLDEST_RELEASE} (level {level}), and must be "
-            f"upgraded with {OLDEST_RELEASE} first"
+            f"the data is in a format from before Cube {OLDEST_RELEASE} (level {level}); run this "
+            f"command with {OLDEST_RELEASE} first, and then upgrade"
         )
 
 

@@ -31,10 +31,10 @@ def refuse_old_data(data_dir: Path) -> None:
     with contextlib.suppress(BadPacket, OSError, msgspec.DecodeError):
         try:
             _check_first_level(data_dir / RAFT)
-        except DataTooOld as error:
+        except DataTooOld:
             raise Ended(
                 f"cannot use the data in {data_dir}",
-                str(error),
+                f"it is in a format from before Cube {OLDEST_RELEASE}",
                 f"{_GO_BACK}\n"
                 f"cube cluster settings    wait for level ({OLDEST_LEVEL}), 10 minutes after every "
                 f"node runs {OLDEST_RELEASE}\n"

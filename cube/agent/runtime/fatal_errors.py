@@ -7,6 +7,7 @@ import os
 
 from cube.agent.runtime.logs import print_fatal_error
 from cube.model.errors import DataTooOld, TooOld, Unavailable
+from cube.model.levels import OLDEST_RELEASE
 from cube.raft.log import exit_process
 from cube.raft.replication import EntriesLost
 
@@ -68,8 +69,9 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
         case DataTooOld():  # sent by another node: this node's own data was checked at start-up
             print_fatal_error(
                 "cannot follow this cluster's log",
-                str(error),
-                "upgrade the other nodes to this release, then join with an empty data directory",
+                f"it begins before Cube {OLDEST_RELEASE}, which this release no longer supports",
+                f"upgrade every other node to {OLDEST_RELEASE}, and then to this release\n"
+                f"rm -r {data_dir}    if this host has only just joined; then join again",
             )
             code = EXIT_TOO_OLD
         case TooOld():

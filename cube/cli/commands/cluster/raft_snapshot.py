@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from cube.cli.commands.cluster import restore_repository
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.install.systemd import start_command
@@ -152,7 +152,7 @@ def inspect(settings: Settings, file: str, keys: str | None) -> None:
     elif header.mac:
         note(f"its signature was not checked: cube raft snapshot inspect {file} --keys KEYS.JSON")
     else:
-        note("it is not signed, so it may have been changed")
+        note("it is not signed, so this release cannot restore it; Cube 0.3.0 can")
 
 
 def _print(settings: Settings, header: SavedHeader) -> None:
@@ -200,7 +200,8 @@ def _time(at_ms: int) -> str:
     "--keys", metavar="KEYS", help="keys.json of a node of the cluster (default: the one in DIR)."
 )
 @click.option("--force", is_flag=True, help="Move the contents of DIR aside.")
-@yes_option
+# Nothing is asked any more, but scripts written for 0.3.0 may pass this.
+@click.option("-y", "--yes", is_flag=True, hidden=True, expose_value=False)
 @click.option("--insecure", is_flag=True, help="As for the agent that will start in DIR.")
 @click.option("--config", metavar="FILE", help="As for the agent that will start in DIR.")
 @click.option("--bind", metavar="A", help="As for the agent that will start in DIR.")
@@ -211,7 +212,6 @@ def restore(
     file: str | None,
     data_dir: str,
     force: bool,
-    yes: bool,
     insecure: bool,
     **options: Any,
 ) -> None:

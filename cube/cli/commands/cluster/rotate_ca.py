@@ -124,7 +124,6 @@ def rotate_after_theft(
     settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
 ) -> None:
     """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
-
     keep = None
     if settings.credentials.token:  # a cluster started with --insecure has no tokens
         note(f"if this command is interrupted: {THEFT_COMMAND}")

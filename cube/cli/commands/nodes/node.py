@@ -238,7 +238,6 @@ def node_rm(
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the volumes that would be lost with a node."""
-
     volumes = [volume for volume in client.volumes() if volume.node_id == node.id]
     owners = [f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}" for volume in volumes]
     if not owners:
