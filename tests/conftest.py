@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -65,10 +66,24 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    is_unit = item.nodeid.startswith(UNIT_FOLDERS)
-    check = programs.forbid_system_tool if is_unit else programs.skip_if_missing
-    with programs.checking_programs(check):
+    if item.nodeid.startswith(UNIT_FOLDERS):
         return (yield)
+    with programs.checking_programs(programs.skip_if_missing):
+        return (yield)
+
+
+@pytest.fixture(scope="session")
+def tool_trap(tmp_path_factory: pytest.TempPathFactory) -> programs.ToolTrap:
+    return programs.ToolTrap(tmp_path_factory.mktemp("stubs"))
+
+
+@pytest.fixture(autouse=True)
+def _no_tools_in_unit_tests(
+    request: pytest.FixtureRequest, tool_trap: programs.ToolTrap
+) -> Iterator[None]:
+    is_unit = request.node.nodeid.startswith(UNIT_FOLDERS)
+    with tool_trap.armed() if is_unit else contextlib.nullcontext():
+        yield
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

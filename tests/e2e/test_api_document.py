@@ -26,6 +26,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[fuzz.Target]:
         yield found
 
 
+@pytest.mark.needs("curl")
 def test_api_doc_examples_run_and_return_documented_keys(
     target: fuzz.Target, tmp_path: Path
 ) -> None:

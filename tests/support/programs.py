@@ -46,13 +46,38 @@ def skip_if_missing(program: str) -> None:
         require(program)
 
 
-def forbid_system_tool(program: str) -> None:
-    """Fail the test unless the program is essential, is Python's, or was written by the test."""
-    own = (os.path.dirname(sys.executable) + "/", tempfile.gettempdir() + "/")
-    name, path = os.path.basename(program), shutil.which(program)
-    is_system_tool = not path.startswith(own) if path else name in PACKAGES
-    if is_system_tool and name not in ESSENTIAL:
-        pytest.fail(f"a unit test ran {program}: use a fake, or move the test to tests/contract")
+class ToolTrap:
+    """Catch the system tools that a unit test runs, whether or not this machine has them.
+
+    Each known tool gets a stub on PATH that records its calls, including those through a shell.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._calls = directory, directory / "calls"
+        for name in PACKAGES:
+            (directory / name).write_text(f"#!/bin/sh\necho {name} >>'{self._calls}'\nexit 127\n")
+            (directory / name).chmod(0o755)
+
+    @contextlib.contextmanager
+    def armed(self) -> Iterator[None]:
+        """Fail at the end of the block if it ran a tool, so that it cannot swallow the failure."""
+        with pytest.MonkeyPatch.context() as patch, checking_programs(self._check):
+            patch.setenv("PATH", str(self._directory), prepend=os.pathsep)
+            patch.setattr("cube.network.adapters.linux.tools.PATH", os.environ["PATH"])
+            yield
+        if self._calls.exists():
+            names = ", ".join(sorted(set(self._calls.read_text().split())))
+            self._calls.unlink()
+            pytest.fail(f"a unit test ran {names}: use a fake, or move the test to tests/contract")
+
+    def _check(self, program: str) -> None:
+        """Catch a tool that has no stub, or that is started by its full path."""
+        own = (os.path.dirname(sys.executable), str(self._directory.parent), tempfile.gettempdir())
+        name, path = os.path.basename(program), shutil.which(program)
+        is_system_tool = not path.startswith(own) if path else "/" in program and name in PACKAGES
+        if is_system_tool and name not in ESSENTIAL:
+            self._calls.write_text(f"{name}\n")
+            raise PermissionError(f"a unit test may not run {program}")
 
 
 @contextlib.contextmanager

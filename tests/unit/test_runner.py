@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import psutil
 import pytest
 
+from cube.network.adapters.linux import tools
 from tests.e2e.harness import ROOT, WAIT_S, wait_for
 from tests.support import programs
 from tests.support.environment import isolated
@@ -139,10 +143,26 @@ def test_suites_name_only_existing_tests() -> None:
         assert not name or f"def {name}(" in (ROOT / path).read_text()
 
 
-@pytest.mark.parametrize("program", ["nft", "/usr/sbin/nft", "git"])
-def test_unit_test_fails_if_it_runs_a_system_tool(program: str) -> None:
-    with pytest.raises(pytest.fail.Exception, match=f"a unit test ran {program}"):
-        subprocess.run([program, "--version"], check=False)
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: subprocess.call(["nft", "-v"]),
+        lambda: subprocess.call(["/usr/sbin/nft", "-v"]),
+        lambda: shutil.which("nft") and subprocess.call(["env", "nft", "-v"]),
+        lambda: os.system("nft -v"),
+        lambda: tools.attempt("nft", "-v"),
+    ],
+    ids=["by name", "by path", "if installed", "through a shell", "through Cube"],
+)
+def test_unit_test_fails_if_it_runs_a_system_tool(
+    tool_trap: programs.ToolTrap, call: Callable[[], object]
+) -> None:
+    with (
+        pytest.raises(pytest.fail.Exception, match="a unit test ran nft"),
+        tool_trap.armed(),
+        contextlib.suppress(BaseException),
+    ):
+        call()
 
 
 def test_other_test_skips_with_the_name_of_the_missing_package(

@@ -85,7 +85,7 @@ def busybox_tools(directory: Path) -> Path:
     """Return a directory with busybox links for every program that the header needs."""
     busybox = shutil.which("busybox")
     if busybox is None:
-        pytest.skip("no busybox: apt-get install -y busybox-static")
+        pytest.skip("needs apt-get install busybox-static")
     directory.mkdir()
     for tool in ("busybox", "gzip", "head", "id", "ls", "mkdir", "rm", "tail", "tar", "wc"):
         (directory / tool).symlink_to(busybox)

@@ -18,7 +18,7 @@ from tests.documented.shell import run_page, steps_of
 from tests.documented.world import World
 from tests.e2e.harness import TestCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.needs("curl", "rsync", "restic")]
 
 TESTED_ELSEWHERE = {
     "docs/api.md",  # needs tokens; see tests/e2e/test_api_document.py

@@ -13,7 +13,7 @@ from tests.e2e.harness import ROOT, TestCluster, wait_for
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
 
 SCHEDULE_WAIT_S = 240.0  # restic runs about ten times, and may wait for its own locks
 COMPOSE = """

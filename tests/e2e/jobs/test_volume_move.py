@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.harness import ROOT, TestCluster
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.needs("rsync"), pytest.mark.e2e, pytest.mark.docker]
 
 # The task writes a line when it is stopped, which only the final pass can copy.
 COMPOSE = """

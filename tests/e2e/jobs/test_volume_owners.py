@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.harness import TestCluster, wait_for
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
 
 JOB = """
 name = "thief"

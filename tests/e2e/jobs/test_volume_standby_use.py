@@ -17,7 +17,7 @@ from tests.e2e.harness import Json, Node, TestCluster
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 
-pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
 
 # After the first round, only a backup starts another one within the test.
 JOB = """
