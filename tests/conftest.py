@@ -47,6 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection() -> None:
     """Isolate the process before tests are imported, but after pytest has set up its terminal."""
     isolate_process()
+    gc.set_threshold(100_000)  # saves a third of the time that importing the tests takes
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
