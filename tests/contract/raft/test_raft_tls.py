@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import socketserver
 import ssl
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -348,28 +350,49 @@ async def test_many_stalled_handshakes_do_not_lock_out_members(cluster: RealClus
             writer.transport.abort()
 
 
-# The impostor is an asyncio server, which leaks connections that close during the handshake.
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@contextlib.asynccontextmanager
+async def impostor_at(address: str, context: ssl.SSLContext | None) -> AsyncIterator[list[bytes]]:
+    """Accept connections without answering, and yield a list of what each of them sent.
+
+    This uses threads, because an asyncio server leaks a connection that is still in its handshake.
+    """
+    received: list[bytes] = []
+
+    class Listener(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            peer = self.request
+            peer.settimeout(3 * DEADLINE_S)
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                if context is not None:
+                    peer = stack.enter_context(
+                        context.wrap_socket(peer, server_side=True, do_handshake_on_connect=False)
+                    )
+                received.append(stack.enter_context(peer.makefile("rb")).read())
+
+    class Server(socketserver.ThreadingTCPServer):
+        allow_reuse_address = True
+
+    host, port = address.rsplit(":", 1)
+    server = Server((host, int(port)), Listener)
+    threading.Thread(target=server.serve_forever).start()
+    try:
+        yield received
+    finally:
+        await asyncio.to_thread(server.shutdown)
+        await asyncio.to_thread(server.server_close)
+
+
 async def test_impostor_at_member_address_receives_no_raft_messages(cluster: RealCluster) -> None:
     """The test uses an impostor that never responds and one with a certificate from another CA."""
     leader = await cluster.found(3)
     term = leader.status().term
     await cluster.stop(2)
-    host, port = cluster.addresses[2].rsplit(":", 1)
-    received: list[bytes] = []
     transport = node_of(cluster, 0).transport
-
-    async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        received.append(await reader.read())
-        writer.close()
-
     impostor = identity(cluster, "node-2", Authority()).server
     impostor.verify_mode = ssl.CERT_NONE
     for context in (None, impostor):
-        received.clear()
         refusals = transport.refusals
-        server = await asyncio.start_server(listen, host, int(port), ssl=context)
-        async with server:
+        async with impostor_at(cluster.addresses[2], context) as received:
             if context is None:
                 # Wait until the member times out and reconnects.
                 await until(lambda: len(received) >= 2, 30)
