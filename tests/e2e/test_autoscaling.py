@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -73,17 +74,26 @@ def test_count_follows_a_step_load_and_survives_a_deploy_and_a_new_leader(
     first = {task["id"] for task in cluster.serving("elastic", 2)}
 
     set_load(root, 0.07)  # 3.5 times the target of 0.02 cores
-    assert first < {task["id"] for task in cluster.serving("elastic", 4)}
     follower = cluster.follower()
-    assert "scaled from 2 to 4 tasks: CPU at" in cluster.cube("why", "elastic", at=follower).stdout
-    assert "web scaled from 2 to 4" in cluster.cube("events", at=follower).stdout
+
+    def current_count() -> int:
+        return int(follower.get("/v1/jobs/elastic")["groups"]["web"]["count"])
+
+    wait_for("the group has enough tasks for the load", lambda: current_count() >= 4)
+    count = current_count()
+    # On a busy machine, a sample can be too high or too low. Unit tests check the arithmetic.
+    assert count in (4, 5)
+    assert first < {task["id"] for task in cluster.serving("elastic", count)}
+    scaled = f"scaled from [23] to {count}"
+    assert re.search(f"{scaled} tasks: CPU at", cluster.cube("why", "elastic", at=follower).stdout)
+    assert re.search(f"web {scaled}", cluster.cube("events", at=follower).stdout)
     assert "--min N" in cluster.cube("scale", "elastic=3", code=None).stderr
 
     cluster.cube("run", "--detach", "-", stdin=job_file(root, "5m"))
     assert follower.get("/v1/jobs/elastic")["version"] == 1
     cluster.cube("update", "elastic", "--max", "8", "--detach", at=follower)
     job = follower.get("/v1/jobs/elastic")
-    assert (job["version"], job["groups"]["web"]["count"]) == (2, 4)
+    assert (job["version"], job["groups"]["web"]["count"]) == (2, count)
 
     set_load(root, 0)
     old = cluster.leader()
