@@ -132,6 +132,11 @@ class Agent:
 
     # Startup and shutdown
 
+    async def prepare_for_host_shutdown(self) -> None:
+        """Stop the tasks whose data would otherwise be left behind. See cube.volumes.shutdown."""
+        if self._volumes.shutdown is not None:
+            await self._volumes.shutdown.prepare()
+
     async def run(self, stop: asyncio.Event, on_ready: Callable[[Agent], None]) -> None:
         """Run the node until `stop` is set, then hand over leadership and leave the tasks running.
 
@@ -260,6 +265,7 @@ class Agent:
             registry=own_registry(base.feed, self._registry.address, self._registry.password),
             on_answer=self._measuring.measures.engine_answered,
             identities=self._networking.identities,
+            is_adopted=self._volumes.is_adopted,
         )
 
     def _extra_loops(self, node: Node, outside: RealOutside) -> Loops:

@@ -28,6 +28,7 @@ from cube.model.commands import Body
 from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
@@ -277,7 +278,10 @@ class ClusterView:
             Topic.IMAGE_SPACE: [self._full.of(state.nodes)],
             Topic.RESTARTS: restarts(state, now_ms),
             Topic.STATE_COPIES: self._replicas.of(state.nodes),
-            Topic.LOST_VOLUMES: self._lost_volumes.of(state.volumes),
+            Topic.LOST_VOLUMES: [
+                *self._lost_volumes.of(state.volumes),
+                *missing_data_warnings(state),
+            ],
             Topic.STANDBYS: standby_warnings(state, now_ms),
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.DRIVERS: silent_drivers(state),

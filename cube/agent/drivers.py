@@ -46,6 +46,7 @@ def make_drivers(
     registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
     on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
     identities: TaskIdentities | None = None,
+    is_adopted: Callable[[str], bool] = lambda _: True,
 ) -> dict[str, Driver]:
     """Return a mapping from driver names to the node's drivers.
 
@@ -55,7 +56,8 @@ def make_drivers(
     configuration.
 
     For `files_max`, see ProcessSettings. `registry` is the registry from which the engine pulls the
-    cluster's images. `on_answer` receives the duration of each engine request.
+    cluster's images. `on_answer` receives the duration of each engine request. Without
+    `is_adopted`, which needs the cluster state, no anonymous volume is deleted.
     """
     drivers: dict[str, Driver] = {}
     docker = config.drivers.docker
@@ -80,6 +82,7 @@ def make_drivers(
             registry=registry,
             on_answer=on_answer,
             identities=identities,
+            is_adopted=is_adopted,
         )
     tasks = Path(config.node.data_dir) / TASKS_DIRECTORY
     is_on = runs_processes(config)

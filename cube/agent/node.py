@@ -56,6 +56,7 @@ from cube.worker.lease_keeper import LeaseKeeper
 from cube.worker.local_tasks import DriverTasks
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.orphans import Orphans
+from cube.worker.volume_watch import VolumeWatch
 from cube.worker.worker_loop import WorkerLoop
 
 # timeout for each read barrier attempt; attempts repeat until the barrier succeeds
@@ -265,6 +266,9 @@ class Node:
             drivers=sorted(outside.drivers),
             leased_from_ms=outside.leased_from_ms,
         )
+        self.volume_watch = VolumeWatch(
+            self.id, self._feed, outside.drivers, self.proposer.propose, outside.time
+        )
         return WorkerLoop(
             worker=worker,
             node_id=self.id,
@@ -278,6 +282,7 @@ class Node:
             values=outside.values,
             networks=outside.launches,
             archive=self.failures,
+            volumes=self.volume_watch,
             on_started=measuring.measures.started,
             on_lease_wanted=self._on_lease_wanted,
             on_checked=self.local_tasks.checks.note,

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from cube.agent.addresses import SystemHost, read_saved_address, resolve_addresses
 from cube.agent.agent import Agent
-from cube.agent.cluster_view import ClusterView
 from cube.agent.drivers import TASKS_DIRECTORY, process_driver_notice
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
 from cube.agent.offline.old_data import refuse_old_data
@@ -40,7 +39,9 @@ from cube.model.paths import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.security.join_tokens import join_command
 from cube.model.security.trust import format_join_token
 from cube.trust.joining.record import RECORD
+from cube.volumes.shutdown import SHUTDOWN_S_MAX
 
+EXIT_S_MAX = 30  # the unit's TimeoutStopSec
 JOIN_TOKEN_VARIABLES = ("CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
 
 _log = logging.getLogger("cube")
@@ -239,7 +240,7 @@ async def _serve(
     background_tasks = [
         asyncio.create_task(notify_service_manager(manager, agent)),
         asyncio.create_task(_notify_stopping(stop, manager)),
-        asyncio.create_task(_stop_for_restart(agent.cluster, config, restart, stop)),
+        asyncio.create_task(_stop_on_sigterm(agent, config, manager, restart, stop)),
         asyncio.create_task(collect_frozen()),
     ]
     try:
@@ -249,12 +250,16 @@ async def _serve(
             task.cancel()
 
 
-async def _stop_for_restart(
-    cluster: ClusterView, config: Config, restart: asyncio.Event, stop: asyncio.Event
+async def _stop_on_sigterm(
+    agent: Agent, config: Config, manager: ServiceManager, asked: asyncio.Event, stop: asyncio.Event
 ) -> None:
-    await restart.wait()
+    await asked.wait()
     try:
-        await announce_restart(cluster, config.cluster.restart_grace_ms, is_host_shutting_down)
+        if await is_host_shutting_down():
+            manager.notify(EXTEND_TIMEOUT_USEC=f"{(SHUTDOWN_S_MAX + EXIT_S_MAX) * 10**6}")
+            await agent.prepare_for_host_shutdown()
+        else:
+            await announce_restart(agent.cluster, config.cluster.restart_grace_ms)
     finally:
         stop.set()
 

@@ -50,7 +50,6 @@ class NodeBackups:
         self._toolbox = toolbox
         self._disk = disk
         self._creating = asyncio.Lock()
-        self._preparing: set[str] = set()  # ids of the backups that are running a `before` command
         self.standbys: StandbyLoop | None = None  # None until the loops have started
 
     def repository(self, address: str = "") -> Restic:
@@ -90,23 +89,16 @@ class NodeBackups:
         return await self.repository(address).ensure()
 
     def runners(self, outside: Outside) -> dict[OperationKind, Runner]:
-        async def execute(
-            id_: str, task: Task, argv: tuple[str, ...], timeout_ms: int
-        ) -> ExecResult:
+        async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
             driver = outside.drivers["docker"]
-            self._preparing.add(id_)
-            try:
-                return await when_thawed(
-                    partial(driver.execute, task.id, task.attempt, argv, timeout_ms)
-                )
-            finally:
-                self._preparing.discard(id_)
+            return await when_thawed(
+                partial(driver.execute, task.id, task.attempt, argv, timeout_ms)
+            )
 
         async def back_up(operation: RunningOperation) -> BackupRecord:
             request, repository, staging = operation.request, self.repository(), self.staging
             if not request.uses_standby:
-                before = partial(execute, request.id)
-                return await backup_runners.back_up(operation, repository, staging, before)
+                return await backup_runners.back_up(operation, repository, staging, execute)
             if self.standbys is None:
                 raise VolumeFailed(FailureCode.NO_DATA, request.names[0])
             return await backup_runners.back_up_standby(
@@ -133,7 +125,6 @@ class NodeBackups:
             new_id=outside.new_id,
             repository=self.repository,
             disk=self._disk,
-            preparing=self._preparing,
         )
         return {
             "volume backups": schedule.run_backups,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from typing import TYPE_CHECKING
 
 from cube.agent.base import Base
@@ -17,14 +17,20 @@ from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
-from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeSnapshot, VolumeUsage
+from cube.model.views.volumes import ComposeVolume
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import set_or_alone, tasks_of_set
+from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeDisk, VolumeSnapshot, VolumeUsage
+from cube.volumes import backup_runners
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.core.owners import access_failure
 from cube.volumes.failovers import FailoverRunner
+from cube.volumes.imports import ImportRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
+from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 
@@ -42,6 +48,9 @@ class NodeVolumes:
         self._base = base
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
+        self.shutdown: OrderlyShutdown | None = None
+        self._imports = ImportRunner(lambda: self.disk, self._unpack)
+        self.upload = self._imports.upload
         self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
         self.transfers = Transfers(
             node_id=base.node_id,
@@ -90,7 +99,37 @@ class NodeVolumes:
         toolbox = self.toolbox
         from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 
-        return EngineVolumeDisk(toolbox)
+        return EngineVolumeDisk(toolbox, self.is_adopted)
+
+    def is_adopted(self, engine_name: str) -> bool:
+        """Return True if the cluster has taken over the Docker volume. Any thread may call this."""
+        return self._base.feed.state.storage.is_adopted(engine_name, self._base.node_id)
+
+    async def compose_volumes(self, project: str, names: Collection[str]) -> list[ComposeVolume]:
+        toolbox = self.toolbox
+        from cube.drivers.docker.storage.compose_volumes import compose_volumes
+
+        found = await toolbox.call(lambda client: compose_volumes(client, project, names))
+        return [volume for volume in found if not self.is_adopted(volume.name)]
+
+    @contextlib.asynccontextmanager
+    async def export(self, name: str, engine_name: str) -> AsyncIterator[VolumeArchive]:
+        state, node_id, toolbox = self._base.feed.state, self._base.node_id, self.toolbox
+        from cube.volumes.adapters.archives import pack
+
+        volume_set = set_or_alone(state, node_id, name)
+        is_current = state.storage.data_of(node_id, name).engine_name == engine_name
+        tasks = [task.id for task in tasks_of_set(state, volume_set) if is_current]
+        pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+        async with self.backups.staging.copy({name: engine_name}, tasks, pause_max_ms) as copy:
+            usage = await self.usage(copy.volumes[name])
+            async with pack(toolbox, copy.volumes[name]) as chunks:
+                yield VolumeArchive(0 if usage is None else usage.size_bytes, chunks)
+
+    async def _unpack(self, engine_name: str, chunks: AsyncIterator[bytes]) -> None:
+        from cube.volumes.adapters.archives import unpack
+
+        await unpack(self.toolbox, engine_name, chunks)
 
     async def usage(self, engine_name: str) -> VolumeUsage | None:
         return await self.disk.usage(engine_name)
@@ -136,6 +175,14 @@ class NodeVolumes:
         self.operations = loops.operations
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
         by_name["volume standby rounds"] = standbys.run
+        self.shutdown = OrderlyShutdown(
+            node_id=node.id,
+            states=outside.feed,
+            propose=node.proposer.propose,
+            anonymous=node.volume_watch,
+            wait_until_held=node.wait_until_held,
+        )
+        by_name |= {"volume watch": node.volume_watch.run, "end of shutdown": self.shutdown.run}
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),
@@ -153,6 +200,8 @@ class NodeVolumes:
         return {
             OperationKind.MOVE: move,
             OperationKind.FAILOVER: failover,
+            OperationKind.IMPORT: self._imports,
+            OperationKind.UNDO: lambda one: backup_runners.undo(one, self.disk, pull_image),
             **self.backups.runners(outside),
         }
 

@@ -136,7 +136,7 @@ async def opened(
     path: str,
     method: str = "GET",
     *,
-    data: bytes | None = None,
+    data: bytes | AsyncIterator[bytes] | None = None,
     parameters: Mapping[str, str] | None = None,
     lasts: bool = False,
     only_views: bool = False,

@@ -48,7 +48,9 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
     options += request.as_name and f" --as {request.as_name}"
     if request.set_aside:  # the retry command names the old data, not the volume
+        copy = state.storage.set_aside_with(request.target, request.set_aside).get(name)
         name = request.set_aside + ORIGINAL_SUFFIX * (request.set_aside == name)
+        name = name if copy is None else copy.reference
     kind = request.kind
     why = None if failure is None else describe_failure(failure, kind, name, target, options)
     if request.set_aside and failure is not None and failure.code is FailureCode.NO_DATA:

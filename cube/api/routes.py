@@ -31,7 +31,15 @@ from cube.api.handlers import (
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, failures, jobs, plans, purge, rebalance, runs, tags
-from cube.api.handlers.storage import failovers, operations, snapshots, space
+from cube.api.handlers.storage import (
+    adoption,
+    archives,
+    failovers,
+    operations,
+    snapshots,
+    space,
+    undo,
+)
 from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks, tunnels
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
@@ -39,6 +47,7 @@ from cube.api.openapi.handler import document_of
 from cube.api.registry.routes import REGISTRY_ROUTES
 from cube.api.security.auth import Role
 from cube.model.deployment import DeploymentAction
+from cube.model.storage.operations import ARCHIVE_TYPE
 from cube.model.storage.stored_values import StoredKind
 
 _TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x-ndjson"
@@ -243,6 +252,34 @@ _VOLUME_DATA = (
         statuses=(202,),
     ),
     _route("POST", "/v1/volumes/{volume}/ack", _OPERATOR, _WRITE, failovers.acknowledge_failovers),
+    _route("GET", "/v1/volumes/{volume}/undo", _VIEWER, _READ, undo.plan_undo),
+    _route(
+        "POST", "/v1/volumes/{volume}/undo", _OPERATOR, _WRITE, undo.undo_replacement,
+        statuses=(202,),
+    ),
+    _route(
+        "GET", "/v1/volumes/{volume}/import", _VIEWER, _READ, archives.plan_import, "node", "size",
+    ),
+    _route(
+        "POST", "/v1/volumes/{volume}/import", _OPERATOR, _WRITE, archives.import_volume,
+        body=archives.ImportBody, statuses=(202,),
+    ),
+    _route(
+        "POST", "/v1/volume-operations/{operation}/archive", _OPERATOR, _STREAM,
+        archives.upload_archive, lane=Lane.ARCHIVES, body={ARCHIVE_TYPE: bytes},
+    ),
+    _route(
+        "POST", "/v1/volumes/{volume}/export", _OPERATOR, _STREAM, archives.export_volume,
+        lane=Lane.ARCHIVES, media=ARCHIVE_TYPE,
+    ),
+    _route(
+        "GET", "/v1/nodes/{node}/compose-volumes", _VIEWER, _READ, adoption.list_compose_volumes,
+        "project", "volumes",
+    ),
+    _route(
+        "POST", "/v1/nodes/{node}/compose-volumes", _OPERATOR, _WRITE, adoption.adopt_volume,
+        body=adoption.AdoptBody,
+    ),
     _route("GET", "/v1/volume-operations", _VIEWER, _PAGE, operations.list_operations),
     _route("GET", "/v1/volume-operations/{operation}", _VIEWER, _READ, operations.show_operation),
     _route(

@@ -334,6 +334,15 @@ EXAMPLES: dict[str, str] = {
         cube volume failover shop_db --dry-run  # what would be lost
         cube volume failover shop_db
     """,
+    "volume undo": "cube volume undo shop_db",
+    "volume import": """
+        cube volume import shop_db ./data
+        cube volume import shop_db db.tar.gz --node n2
+    """,
+    "volume export": """
+        cube volume export shop_db db.tar
+        cube volume export shop_uploads ./uploads  # a new directory
+    """,
     "volume ack": "cube volume ack shop_db",
     "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",

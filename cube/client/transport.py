@@ -75,6 +75,7 @@ class Request(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
     fresh: bool = True
     reads: bool = False
+    timeout_s: float = 0.0  # for a stream that needs more than the transport's timeout
 
 
 class Address(msgspec.Struct, frozen=True):
@@ -296,6 +297,8 @@ class Transport:
         is_safe = isinstance(connection, http.client.HTTPSConnection)
         if self._credentials.token and (is_safe or not self._credentials.is_found):
             headers["Authorization"] = f"Bearer {self._credentials.token}"
+        if request.timeout_s and connection.sock is not None:
+            connection.sock.settimeout(request.timeout_s)
         try:
             connection.request(request.method, target, body=request.body, headers=headers)
         except (BrokenPipeError, ConnectionResetError):
@@ -378,6 +381,10 @@ class Transport:
                         raise
                 failures.append((address, error))
                 continue
+            except BaseException:  # the body's iterator has failed, and the agent must notice
+                if connection is not None:
+                    connection.close()
+                raise
             if result is not None:
                 result[1].close()
             result = address, connection, response

@@ -5,20 +5,33 @@ A `volume` argument is `NAME` or `NAME@NODE`.
 
 from __future__ import annotations
 
+import contextlib
+import http.client
+from collections.abc import Iterable, Iterator
+from http import HTTPStatus
 from urllib.parse import quote
 
 from cube.client.base import BaseClient, given
+from cube.client.errors import BadAnswer
+from cube.client.transport import ANSWER_BYTES_MAX, Answer, Request, problem_of
+from cube.model.storage.operations import ARCHIVE_TYPE, SIZE_HEADER
+from cube.model.units import whole_number
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     Acknowledged,
+    ComposeVolumes,
     FailoverPlan,
     MovePlan,
     OperationView,
+    ReplacePlan,
     RestorePlan,
     SetAsideView,
     VolumeHistory,
     VolumeSpace,
 )
+
+CHUNK_BYTES = 256 << 10
+ARCHIVE_TIMEOUT_S = 3600.0  # a node copies the whole volume before it sends the first byte
 
 
 def _volume(volume: str, action: str) -> str:
@@ -71,6 +84,64 @@ class VolumeClient(BaseClient):
         """Start the failover described by `plan`. It is rejected if the volume has since moved."""
         path = _volume(f"{plan.volumes[0]}@{plan.source_id}", "failover")
         return self._write("POST", path, OperationView)
+
+    def plan_undo(self, volume: str) -> ReplacePlan:
+        return self._get(_volume(volume, "undo"), ReplacePlan)
+
+    def undo_replacement(self, plan: ReplacePlan) -> OperationView:
+        return self._write("POST", _volume(plan.reference, "undo"), OperationView)
+
+    def plan_import(self, volume: str, node: str, size_bytes: int) -> ReplacePlan:
+        return self._get(
+            _volume(volume, "import"), ReplacePlan, given(node=node, size=str(size_bytes))
+        )
+
+    def start_import(self, plan: ReplacePlan) -> OperationView:
+        body = {"node": plan.target, "replace": bool(plan.consequences)}
+        return self._write_json("POST", _volume(plan.reference, "import"), OperationView, body)
+
+    def upload_archive(self, id_: str, chunks: Iterator[bytes]) -> None:
+        """Send an import's archive. If the connection breaks, the operation will say why."""
+        request = Request(
+            "POST",
+            _operation(id_, "/archive"),
+            body=chunks,
+            headers={"Content-Type": ARCHIVE_TYPE},
+            timeout_s=ARCHIVE_TIMEOUT_S,
+        )
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            _, connection, response = self._transport.forward(request)
+            with contextlib.closing(connection):
+                if HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                    raise problem_of(Answer(response.status, {}, response.read(ANSWER_BYTES_MAX)))
+
+    @contextlib.contextmanager
+    def export_volume(self, volume: str) -> Iterator[tuple[int, Iterator[bytes]]]:
+        """Yield the approximate size and the archive, which raises BadAnswer if it breaks off."""
+        request = Request(
+            "POST", _volume(volume, "export"), reads=True, timeout_s=ARCHIVE_TIMEOUT_S
+        )
+        connection, response = self._transport.open_stream(request, ARCHIVE_TIMEOUT_S)
+
+        def chunks() -> Iterator[bytes]:
+            try:
+                while chunk := response.read(CHUNK_BYTES):
+                    yield chunk
+            except (OSError, http.client.HTTPException):
+                raise BadAnswer("the archive broke off") from None
+
+        with contextlib.closing(connection):
+            yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
+
+    def compose_volumes(self, node: str, project: str, names: Iterable[str]) -> ComposeVolumes:
+        query = given(project=project, volumes=",".join(names))
+        return self._get(f"/v1/nodes/{quote(node, safe='')}/compose-volumes", ComposeVolumes, query)
+
+    def adopt_volume(self, node: str, job: str, name: str, group: str) -> ComposeVolumes:
+        path = f"/v1/nodes/{quote(node, safe='')}/compose-volumes"
+        return self._write_json(
+            "POST", path, ComposeVolumes, {"job": job, "name": name, "group": group}
+        )
 
     def acknowledge_failovers(self, volume: str) -> Acknowledged:
         return self._write("POST", _volume(volume, "ack"), Acknowledged)

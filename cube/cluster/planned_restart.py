@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -21,16 +20,13 @@ ANNOUNCE_TIMEOUT_S = 2.0
 _log = logging.getLogger(__name__)
 
 
-async def announce_restart(
-    cluster: Cluster, grace_ms: int, is_host_ending: Callable[[], Awaitable[bool]]
-) -> None:
+async def announce_restart(cluster: Cluster, grace_ms: int) -> None:
     """Ask the cluster to wait for this node to restart.
 
-    Do nothing if the node is being drained, because it may be leaving the cluster. Also do nothing
-    if the host is shutting down, because that stops the tasks too.
+    Do nothing if the node is being drained, because it may be leaving the cluster.
     """
     node = cluster.state().nodes.get(cluster.node_id())
-    if not grace_ms or node is None or node.drain_deadline_ms is not None or await is_host_ending():
+    if not grace_ms or node is None or node.drain_deadline_ms is not None:
         return
     within_ms = back_within_ms(cluster.state(), node.id, grace_ms)
     try:

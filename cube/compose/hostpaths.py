@@ -12,18 +12,21 @@ replace with a link. In an application's job, which cannot nest volumes, the two
 A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
 it has too many files or if they are too large. It is also rejected if it is writable and contains
 binary files, because such files are application data that exists only on the local machine.
+Once `cube volume import` has created its volume, such a directory is left alone.
 """
 
 from __future__ import annotations
 
 import posixpath
+import shlex
+import stat
 from collections.abc import Mapping
 
 from cube.compose.notes import Weight
 from cube.compose.preparation import ValueToStore
 from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
-from cube.compose.surroundings import LocalFile
+from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import StoredKind, StoredRef
@@ -155,23 +158,16 @@ def _own_mounts(
             "add a file such as .gitkeep to those that tasks need",
         )
     if not files and not mounted.trouble:
-        return cover if is_read_only and inner else _volume(reading, at, mount, path)
+        if is_read_only:
+            return cover if inner else _volume(reading, at, mount, path)
+        return _volume(reading, at, mount | _ownership(mounted), path)
     if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):
         reading.note(
             at, f"{shown(path)} is a copy: it does not show what tasks write to its directory"
         )
     trouble = mounted.trouble or _shipping_problem(files, is_read_only=is_read_only)
     if trouble:
-        absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
-        target = mount["target"]
-        reading.errors.add(
-            at,
-            f"{shown(path)} {trouble}, so it cannot travel with the job",
-            f"{absolute_path}:{target} is this path on a node, NAME:{target} a volume that begins "
-            "empty; what "
-            "never changes belongs into the image",
-        )
-        return []
+        return _imported(reading, at, mount, path, trouble)
     target = str(mount["target"]).rstrip("/")
     if is_read_only:
         # A tmpfs hides whatever the image has in this directory, as a bind mount would.
@@ -179,6 +175,32 @@ def _own_mounts(
         return cover + shipped if mounted.is_directory else shipped
     volume = _volume(reading, at, mount, path, files)
     return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
+
+
+def _ownership(directory: LocalFiles) -> dict[str, object]:
+    """Return the mount keys for an empty directory that was prepared for a user other than root."""
+    uid, gid = directory.owner
+    if not (uid or gid or directory.mode & stat.S_IWOTH):
+        return {}
+    return {"uid": uid, "gid": gid, "mode": f"{directory.mode:04o}"}
+
+
+def _imported(
+    reading: Reading, at: str, mount: dict[str, object], path: str, trouble: str
+) -> Mounts:
+    """Mount the volume into which a directory was imported, or say how to import it."""
+    name, mounted = path_name(reading.project, path), reading.inputs.mounted[path]
+    absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
+    hint = f"put it into the image, or write {absolute_path}:{mount['target']} to use a node's copy"
+    if mounted is not None and "" not in mounted.files:
+        if name in reading.inputs.volumes and reading.volumes.setdefault(name, path) == path:
+            problem = f"{shown(path)} {trouble}, so it is not sent; tasks use the volume {name}"
+            reading.note(at, problem, Weight.DANGER)
+            return [{**mount, "type": "volume", "source": name}]
+        command = f"cube volume import {name} {shlex.quote(absolute_path)}"
+        hint = f"for data, first run {command}; otherwise {hint}"
+    reading.errors.add(at, f"{shown(path)} {trouble}, so it cannot travel with the job", hint)
+    return []
 
 
 def _volume(
@@ -243,7 +265,7 @@ def _files(
         if not add_value(reading, at, ValueToStore(ref, file.data, file_path, is_file=True)):
             return []
         # The file's group means nothing in a container, so what the group may read, all may read.
-        mode = file.mode & 0o777 | (0o400 if kind is StoredKind.SECRET else READ_ALL)
+        mode = file.mode & 0o777 | (READ_ALL if file.mode & _OTHERS_READ else 0o400)
         mode |= 0o200 if is_copied else 0
         tree: dict[str, object] = {
             "type": kind.value,

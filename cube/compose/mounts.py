@@ -15,6 +15,7 @@ from cube.model.storage.volumes import plain_path
 
 Mount = dict[str, object]
 
+_ANONYMOUS = "anonymous"  # a temporary key that marks a volume without a name
 _TYPES = ("volume", "bind", "tmpfs")
 # Options that are defaults, or that apply only to other operating systems.
 _IGNORED_OPTIONS = frozenset({"", "rw", "cached", "delegated", "consistent", "private", "rprivate"})
@@ -41,7 +42,8 @@ def read_mounts(
         listed.append((at, read_tmpfs_options(reading, at, options) | {"target": target}))
     mounts: list[Mount] = []
     origins: list[str] = []
-    for path, mount in _last_at_each_target(reading, listed):
+    listed = _take_anonymous(section, group, _last_at_each_target(reading, listed))
+    for path, mount in listed:
         if mount.get("source") in _DOCKER_SOCKETS:
             reading.note(
                 path, "through the Docker socket, a task sees only the containers of its own node"
@@ -64,6 +66,29 @@ def read_mounts(
         group.put("mounts", [mounts[number] for number in kept_indexes], section.at("volumes"))
         for index, number in enumerate(kept_indexes):
             section.reading.origins[f"groups.{group.name}.mounts[{index}]"] = origins[number]
+
+
+def _take_anonymous(
+    section: ComposeSection, group: GroupDraft, listed: list[tuple[str, Mount]]
+) -> list[tuple[str, Mount]]:
+    """Move plain anonymous volumes to `docker.volumes`, and return the other mounts.
+
+    Those that have options, or that several services or nodes need, remain named volumes.
+    """
+    trees = [tree for _, tree in section.reading.services.values() if isinstance(tree, dict)]
+    deploy = section.raw("deploy")
+    is_global = isinstance(deploy, dict) and deploy.get("mode") == "global"
+    needs_names = is_global or any(tree.get("volumes_from") for tree in trees)
+    others, paths = [], []
+    for path, mount in listed:
+        is_plain = mount.pop(_ANONYMOUS, False) and mount.keys() == {"type", "source", "target"}
+        if is_plain and not needs_names:
+            paths.append(plain_path(str(mount["target"])))
+        else:
+            others.append((path, mount))
+    if paths:
+        group.put("docker.volumes", paths, section.at("volumes"))
+    return others
 
 
 def _volume_mounts(
@@ -176,6 +201,7 @@ def _read_short_syntax(
             "type": "volume",
             "source": _anonymous_volume_name(reading, path, text),
             "target": text,
+            _ANONYMOUS: True,
         }
     if len(parts) > 3:
         reading.errors.add(
@@ -280,6 +306,7 @@ def _read_long_syntax(
         mount = {
             "type": "volume",
             "source": _anonymous_volume_name(reading, path, inner.text("target") or ""),
+            _ANONYMOUS: True,
         }
     else:
         mount = _mount_for_source(reading, path, type_, source, volumes)

@@ -389,9 +389,6 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     for path, name, tree in root.named("volumes"):
         inner = ComposeSection(root.reading, path, "volume", tree)
         given, is_external = inner.name()
-        if is_external:
-            problem = "a node that lacks it gets a new one, which is empty"
-            root.reading.note(path, problem, Weight.DANGER)
         volumes[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
         if is_external:
             root.reading.external_volumes.add(volumes[name])

@@ -24,6 +24,8 @@ class LocalFiles(msgspec.Struct, frozen=True):
     is_directory: bool = False
     trouble: str = ""
     empty_directories: tuple[str, ...] = ()  # relative paths, like the keys of `files`
+    owner: tuple[int, int] = (0, 0)  # of a directory
+    mode: int = 0o755
 
 
 class ProjectInputs(msgspec.Struct, frozen=True):
@@ -43,6 +45,7 @@ class ProjectInputs(msgspec.Struct, frozen=True):
     files: Mapping[str, bytes | None] = {}
     mounted: Mapping[str, LocalFiles | None] = {}
     file_modes: Mapping[str, int] = {}  # the permission bits of the entries in `files`
+    volumes: frozenset[str] = frozenset()  # existing volumes, which stand in for large directories
     may_nest_volumes: bool = True  # nodes refuse nested volumes in an application's job
     # active profiles; if this is empty, COMPOSE_PROFILES is used instead
     profiles: tuple[str, ...] = ()

@@ -19,7 +19,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
-from cube.model.job import HOOKS_MAX, DockerOptions
+from cube.model.job import HOOKS_MAX, MOUNTS_MAX, DockerOptions
 from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
 
@@ -55,6 +55,7 @@ _TEMPLATE_ACCEPTED = (
 )
 _GROUP = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _DNS_OPTION = re.compile(r"[a-z0-9-]{1,64}(:[0-9]{1,9})?")
+_VOLUME_PATH = re.compile(r"(/[^/:.][^/:]*|/\.[^/:.][^/:]*)+")
 _DOMAIN = re.compile(r"\.|[A-Za-z0-9_]([A-Za-z0-9._-]{0,251}[A-Za-z0-9.])?")
 _DEVICE_RULE = re.compile(r"[abc] ([0-9]{1,9}|\*):([0-9]{1,9}|\*) [rwm]{1,3}")
 _NETWORK = re.compile(r"((container|group):)?[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
@@ -174,6 +175,13 @@ DOCKER = Section(
         type=Texts(DOCKER_LIST_MAX, _DOMAIN, 'write ["example.com"]'),
         help="DNS search domains. Defaults to those of the host, and `.` means none.",
         example='["example.com"]',
+    ),
+    Key(
+        "volumes",
+        type=Texts(MOUNTS_MAX, _VOLUME_PATH, 'write absolute paths: ["/data"]'),
+        applies=lambda options: options.volumes,
+        help="Paths of anonymous volumes, in addition to the image's `VOLUME`s.",
+        example='["/var/cache/app"]',
     ),
     Key(
         "extra_hosts",

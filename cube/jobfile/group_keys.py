@@ -241,7 +241,7 @@ MOUNT = Section(
         "mode",
         type=Custom(json_schema={"type": "string"}, to_tree="{:04o}".format),
         applies=lambda mount: _is_file(mount) or mount.mode,
-        help="`secret`, `config`, `tmpfs`: the permissions.",
+        help="`secret`, `config`, `tmpfs`, a new `volume`: the permissions.",
         example='"0400"',
         default_note="0400; configs: 0444",
         default_varies=True,
@@ -251,7 +251,8 @@ MOUNT = Section(
         type=Integer(0, ID_MAX),
         applies=lambda mount: _is_file(mount) or mount.uid is not None,
         help="`secret`, `config`, `tmpfs`: the owner. Defaults to the task's user, or to root for "
-        "a tmpfs and for a read-only file that all users can read.",
+        "a tmpfs and for a read-only file that all users can read. A new `volume` gets this owner "
+        "if the task starts as root.",
         example="101",
     ),
     Key(

@@ -335,6 +335,14 @@ GROUP = Section(
     ),
     Key("resources", type=Subtable(RESOURCES), inline=True),
     Key("ports", type=NamedSubtables(PORT, NAME)),
+    Key(
+        "disposable",
+        type=Boolean(),
+        applies=lambda group: group.disposable,
+        help="`true` marks the data as a cache. The image's `VOLUME`s then start empty with each "
+        "new task and do not keep it on a node, and missing data stops no task.",
+        more="volumes.md#anonymous-volumes",
+    ),
     Key("mounts", type=Subtables(MOUNT, MOUNTS_MAX)),
     Key("checks", type=Subtables(CHECK, CHECKS_MAX)),
     Key(

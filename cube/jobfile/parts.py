@@ -191,18 +191,20 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         return stored
     if driver is DriverName.PROCESS:
         table.error("type", "nothing but secrets and configs is mounted for a process", _NO_MOUNTS)
-    is_tmpfs = type_ is MountType.TMPFS
-    owner_keys = () if is_tmpfs else ("mode", "uid", "gid")
+    has_owner = type_ in (MountType.TMPFS, MountType.VOLUME)
+    owner_keys = () if has_owner else ("mode", "uid", "gid")
     for key in owner_keys:
         if table.raw(key) is not None and table.ok("type"):
-            table.error(key, "only tmpfs mounts and the files of secrets and configs have one")
+            table.error(
+                key, "only volumes, tmpfs mounts and the files of secrets and configs have one"
+            )
     fields = MOUNT.read_all(
         table,
         type=type_,
         target=reject_kernel_path(table, "target", absolute(table, "target", required=True)),
         source=MOUNT.read(table, "source"),
         **{key: MOUNT.default(key) for key in (*owner_keys, "copy_to")},
-        **({"mode": tmpfs_mode(table)} if is_tmpfs else {}),
+        **({"mode": tmpfs_mode(table)} if has_owner else {}),
     )
     mount = MountSpec(**fields)
     if ".." in mount.source.split("/"):

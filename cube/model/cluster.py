@@ -29,6 +29,7 @@ from cube.model.network.service_names import NamedPort, NoAddress, service_in, s
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.resources import NOTHING, Resources
+from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
@@ -136,6 +137,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # When the node's planned restart (AnnounceRestart) ends, or 0 if there is none. The node's
     # tasks are not moved until then. Set by apply().
     restarting_until_ms: int = 0
+    shutdown: Shutdown | None = None  # reported by the node
 
     def label(self, key: str) -> str | None:
         return self.labels.get(key, self.facts.labels.get(key))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 import msgspec
 
@@ -40,6 +41,9 @@ class SetLeases(msgspec.Struct, frozen=True):
 
 
 def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
+    node_id = volume_set.node_id
+    if not is_gone(state, node_id) and state.storage.missing(node_id, volume_set.names):
+        return SetLeases()  # the node stops its tasks, and their replacements wait for that
     waits = [
         (task.name, wait_ms(state.jobs[task.job_id], task))
         for task in tasks_of_set(state, volume_set)
@@ -54,6 +58,19 @@ def is_gone(state: ClusterState, node_id: NodeId) -> bool:
     """Return True if the node is down, has left or was removed, so that its sets may fail over."""
     node = state.nodes.get(node_id)
     return node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
+
+
+def is_out_of_reach(state: ClusterState, node_id: NodeId, names: Iterable[str]) -> bool:
+    """Return True if the volumes may fail over, because their node or their data is gone."""
+    return is_gone(state, node_id) or bool(state.storage.missing(node_id, names))
+
+
+def lacks_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy | None) -> bool:
+    """Return True if the node's host has shut down in order, and has writes that `copy` lacks."""
+    node = state.nodes.get(node_id)
+    if node is None or node.shutdown is None:
+        return False
+    return copy is None or not node.shutdown.is_complete_copy(copy.at_ms)
 
 
 def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
@@ -78,7 +95,7 @@ def failover_obstacle(
     state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
 ) -> str:
     """Describe why the volume set cannot fail over to the target node, or return ""."""
-    if not is_gone(state, request.source):
+    if not is_out_of_reach(state, request.source, request.names):
         return f"node {state.name_of_node(request.source)} is not down"
     copy = usable_copy(state, volume_set)
     if copy is None or copy.node_id != request.target:

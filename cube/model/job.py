@@ -187,7 +187,7 @@ class PortSpec(msgspec.Struct, frozen=True):
 class MountSpec(msgspec.Struct, frozen=True):
     """A volume, directory, tmpfs, secret or config that is mounted into a task.
 
-    - `mode`, `uid`, `gid`: apply to a tmpfs, secret or config; None means the default owner.
+    - `mode`, `uid`, `gid`: apply to a tmpfs, secret, config or new volume; None means the default.
     - `target`: for a process, just the file's name.
     - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
     - `create`: create the bind directory if it is missing, and keep the slot on that node.
@@ -372,6 +372,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     new_privileges: bool = False  # let setuid programs and file capabilities take effect
     post_start: tuple[Hook, ...] = ()
     pre_stop: tuple[Hook, ...] = ()
+    volumes: tuple[str, ...] = ()  # paths that count as VOLUMEs of the image
 
 
 class GroupSpec(msgspec.Struct, frozen=True):
@@ -432,6 +433,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     ingress_tls: bool = False  # sites connect to the tasks over HTTPS
     middlewares: tuple[Middleware, ...] = ()
     autoscale: Autoscale | None = None  # if set, the leader changes `count` within a version
+    # The data is a cache: anonymous volumes are not kept, and missing data stops no task.
+    disposable: bool = False
 
     @property
     def partner(self) -> str:

@@ -11,6 +11,7 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
 from cube.model.lifecycle import Health
 from cube.model.reasons import TaskReason
+from cube.model.storage.operations import Contents
 from cube.model.storage.stored_values import StoredRef
 
 
@@ -105,11 +106,13 @@ class LaunchCopy(msgspec.Struct, frozen=True):
     """The engine volume that holds a named volume's data. See cube.model.storage.operations.
 
     If `must_exist` is True, the driver must not create the volume or fill it with the image's
-    files.
+    files. No task starts if it holds less than `expected`. `target` is set for an anonymous volume.
     """
 
     engine_name: str
     must_exist: bool = False
+    expected: Contents = Contents.ABSENT
+    target: str = ""
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
@@ -175,6 +178,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     docker: DockerOptions = DockerOptions()  # includes the group's ulimits
     ulimits: tuple[Ulimit, ...] = ()
     disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
+    # the stopped task whose files this one takes over, as after `docker compose stop` and `start`
+    resumes: TaskId = TaskId("")
 
     def copy_of(self, volume: str) -> LaunchCopy:
         """Return the engine volume that currently holds a named volume's data.

@@ -24,12 +24,29 @@ from cube.model.errors import DataTooOld, TooOld
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 4  # the highest feature level that this release supports
+LEVEL = 5  # the highest feature level that this release supports
 # The oldest release that can be upgraded to this one, and its level.
 OLDEST_RELEASE = "0.3.0"
 OLDEST_LEVEL = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
-SINCE: dict[str, int] = {}
+SINCE: dict[str, int] = {
+    "AdoptVolume": 5,
+    "AnnounceShutdown": 5,
+    "DockerOptions.volumes": 5,
+    "FailureCode.BAD_ARCHIVE": 5,
+    "FailureCode.UPLOAD_BROKEN": 5,
+    "GroupSpec.disposable": 5,
+    "Node.shutdown": 5,
+    "OperationKind.IMPORT": 5,
+    "OperationKind.UNDO": 5,
+    "ReportVolumes": 5,
+    "SetAsideCopy.series": 5,
+    "Volume.target": 5,
+    "VolumeData.contents": 5,
+    "VolumeData.may_be_empty": 5,
+    "VolumeData.missing_since_ms": 5,
+    "VolumeSettings.is_read_only": 5,
+}
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a

@@ -1,15 +1,18 @@
-"""Planned agent restarts.
+"""Planned agent restarts, and orderly shutdowns of hosts.
 
-A node announces when it will be back, and its tasks are not moved until then.
+Before a restart, a node announces when it will be back, and its tasks are not moved until then.
 """
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.units import format_duration
 
+SHUTDOWN_HOLD = "host shutdown"  # the id of the hold that keeps the tasks stopped
 AWAY_MS_MAX = 600_000  # if a node will be away for longer than this, it should be drained instead
 
 
@@ -21,6 +24,34 @@ class AnnounceRestart(msgspec.Struct, frozen=True, tag="restart_node"):
 
     node_id: NodeId
     within_ms: int
+
+
+class Shutdown(msgspec.Struct, frozen=True):
+    """The record of a host's orderly shutdown, which lasts until its agent is back.
+
+    The node keeps `tasks` stopped, as well as every task whose volume has a standby. They had all
+    stopped by `stopped_by_ms`, unless that is 0, so a later copy lacks nothing.
+    """
+
+    tasks: tuple[TaskId, ...] = ()
+    stopped_by_ms: int = 0
+
+    def is_complete_copy(self, at_ms: int) -> bool:
+        return 0 < self.stopped_by_ms < at_ms
+
+
+class ShutdownStep(enum.StrEnum):
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    OVER = "over"
+
+
+class AnnounceShutdown(msgspec.Struct, frozen=True, tag="shutdown_node"):
+    """A node's report on its host's shutdown. See Shutdown."""
+
+    node_id: NodeId
+    step: ShutdownStep
+    tasks: tuple[TaskId, ...] = ()
 
 
 def restarting(until_ms: int, now_ms: int) -> str:

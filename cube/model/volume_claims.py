@@ -8,6 +8,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.operations import (
+    ADOPTED,
     COPY_SEPARATOR,
     ORIGINAL_SUFFIX,
     STAGING_PREFIX,
@@ -43,7 +44,6 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
         f"{volume.job}.{volume.group}.{volume.slot}"
         for volume in all_volumes(state)
         if volume.node_id in host_nodes
-        and name.startswith(volume.name)
         and storage.data_of(volume.node_id, volume.name).engine_name == name
     }
     for mounted, groups in everywhere_claims(state).items():
@@ -84,10 +84,11 @@ def _is_used_by(
     storage: Storage, request: StartVolumeOperation, node_id: NodeId, name: str
 ) -> bool:
     """Return True if the operation reads, fills or replaces the Docker volume on this node."""
-    used = set()
-    if node_id == request.source and request.set_aside:
-        used.add(request.set_aside)
-    elif node_id == request.source:
+    used: set[str] = set()
+    if node_id == request.target and request.set_aside:
+        copies = storage.set_aside_with(node_id, request.set_aside)
+        used |= {copy.engine_name for copy in copies.values() if copy.name in request.names}
+    if node_id == request.source and not request.reads_only_set_aside:
         used |= {storage.data_of(node_id, one).engine_name for one in request.names}
     if node_id == request.target:
         used |= {engine_name(one, request.id) for one in written_names(request)}
@@ -100,6 +101,9 @@ def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
 
     A volume's plain name always refers to its current copy, never to older data.
     """
+    for copy in state.storage.copies() if state.storage.is_adopted(name, node_id) else ():
+        if (copy.node_id, copy.engine_name) == (node_id, name):
+            return copy.name if isinstance(copy, VolumeData) else copy.reference
     volume = name.rpartition(COPY_SEPARATOR)[0]
     if volume and state.storage.data_of(node_id, volume).engine_name == name:
         return volume
@@ -111,6 +115,12 @@ def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> s
 
     This is the inverse of reference_of. A name that includes a copy id is returned unchanged.
     """
+    for copy in state.storage.set_aside:
+        if copy.copy_id.startswith(ADOPTED) and (copy.node_id, copy.reference) == (
+            node_id,
+            reference,
+        ):
+            return copy.engine_name
     if (name := reference.removesuffix(ORIGINAL_SUFFIX)) != reference:
         return name if _is_replaced(state, node_id, name) else None
     current = state.storage.data_of(node_id, name).engine_name
@@ -121,7 +131,7 @@ def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
     """Return True if the Docker volume with this plain name no longer holds the current data."""
     if COPY_SEPARATOR in name:
         return False
-    if state.storage.data_of(node_id, name).copy_id:
+    if state.storage.data_of(node_id, name).engine_name != name:
         return True
     # Another node on this host may have set it aside in an engine that they share.
     return is_set_aside(state, node_id, name) and all(

@@ -11,7 +11,7 @@ from cube.model.security.apps import NameKind
 from cube.model.standby_rules import standby_interval_ms
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, app_of, jobs_of_set, tasks_of_set
+from cube.model.volume_sets import VolumeSet, app_of, is_tied_to_node, jobs_of_set, tasks_of_set
 
 DEFAULT_OPTIONS = VolumeOptions()
 
@@ -90,8 +90,8 @@ def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> 
     Every round freezes the set's tasks, so a job that borrows a volume has no say while a job of the
     volume's owner is in the set.
     """
-    if volume_set.names != volume_set.named_volumes:
-        return 0  # another node could not take over a host directory
+    if volume_set.names != volume_set.named_volumes or is_tied_to_node(state, volume_set):
+        return 0  # another node could not take over
     owners = [job for job in jobs if not borrowed_volumes(state, job.name, volume_set.names)]
     every = [options for job in owners or jobs for options in _options_in(job, volume_set)]
     return standby_interval_ms(every, state.settings.volumes.standby_ms)
@@ -101,6 +101,8 @@ def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
     """Return the job's options for each named volume that it mounts from the volume set."""
     mounted = _mounted_by(job.spec)
     names = [name for name in volume_set.named_volumes if name in mounted]
+    # Anonymous volumes have no options, and follow those of the declared volumes in their set.
+    names = names or [one.name for one in volume_set.records if one.target and one.job_id == job.id]
     return [job.spec.volumes.get(name, DEFAULT_OPTIONS) for name in names]
 
 

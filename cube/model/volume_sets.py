@@ -9,12 +9,12 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.launch import LaunchCopy
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
 from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
+from cube.model.volume_contents import mounted_by
 
 SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
 
@@ -117,6 +117,23 @@ def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:
     return _set_index(state.volumes, state.jobs).by_use(node_id).get(name)
 
 
+def set_or_alone(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet:
+    """Return the volume's set, or a set without tasks if no job has mounted the volume."""
+    alone = VolumeSet(node_id=node_id, names=(name,), slots=(), records=())
+    return set_of(state, node_id, name) or alone
+
+
+def is_tied_to_node(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set has an anonymous volume of a group that runs on every node."""
+    return any(
+        job.spec.is_everywhere(job.spec.groups[record.group])
+        for record in volume_set.records
+        if record.target
+        and (job := state.jobs.get(record.job_id)) is not None
+        and record.group in job.spec.groups
+    )
+
+
 def _slots_of(jobs: Mapping[JobId, Job], record: Volume) -> Iterator[SlotKey]:
     """Yield the task slot that owns the volume, and the slots that share a network with it."""
     if record.is_for_all:
@@ -136,7 +153,7 @@ def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
 
     These are the tasks on its node that fill one of its slots or mount one of its volumes.
     """
-    by_node = _task_index(state.tasks, state.jobs)
+    by_node = _task_index(state.tasks, state.jobs, state.volumes)
     if volume_set.node_id not in by_node:
         by_node[volume_set.node_id] = _tasks_by_use(state, volume_set.node_id)
     by_use = by_node[volume_set.node_id]
@@ -146,9 +163,9 @@ def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
 
 @once_per_change
 def _task_index(
-    _tasks: Mapping[TaskId, Task], _jobs: Mapping[JobId, Job]
+    _tasks: Mapping[TaskId, Task], _jobs: Mapping[JobId, Job], _volumes: object
 ) -> dict[NodeId, dict[str | SlotKey, list[TaskId]]]:
-    """Return a cache of _tasks_by_use for each node, which is emptied when tasks or jobs change."""
+    """Return a cache of _tasks_by_use for each node, which is emptied when an argument changes."""
     return {}
 
 
@@ -158,9 +175,8 @@ def _tasks_by_use(state: ClusterState, node_id: NodeId) -> dict[str | SlotKey, l
         job = state.jobs.get(task.job_id)
         if task.released or job is None:
             continue
-        group = job.group_of(task)
         by_use.setdefault((job.volumes_id, task.group, task.slot), []).append(task.id)
-        for name in () if group is None else volumes_of(group):
+        for name in mounted_by(state, task):
             by_use.setdefault(name, []).append(task.id)
     return by_use
 
@@ -265,24 +281,3 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
         for volume_set in sets.values()
         for name in volume_set.names
     )
-
-
-def launch_copies(
-    state: ClusterState, node_id: NodeId, names: Iterable[str]
-) -> dict[str, LaunchCopy]:
-    """Return the Docker volumes to mount for those of the volumes that a driver must not create.
-
-    A volume whose standby has data is one of them, because the next round would replace that data
-    with whatever the task writes to a new, empty volume.
-    """
-    copies = {}
-    for name in names:
-        data, standby = (
-            state.storage.data_of(node_id, name),
-            state.storage.standby_of(node_id, name),
-        )
-        copy = None if standby is None else standby.copy
-        is_copied = copy is not None and copy.size_bytes > 0 and name in copy.names
-        if data.copy_id or is_copied:
-            copies[name] = LaunchCopy(data.engine_name, data.must_exist or is_copied)
-    return copies

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol, runtime_checkable
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
+
+from cube.model.ids import TaskId
+from cube.model.storage.operations import Contents
+from cube.model.views.volumes import ComposeVolume
 
 
 @runtime_checkable
@@ -31,6 +36,32 @@ class VolumeStore(Protocol):
         ...
 
 
+class AnonymousVolume(msgspec.Struct, frozen=True):
+    """A volume that the engine created for a task's container, at the path `target`."""
+
+    target: str
+    engine_name: str
+    is_written: bool
+
+
+@runtime_checkable
+class VolumeInspector(Protocol):
+    """An optional extension of cube.ports.driver.Driver for drivers that can look into volumes.
+
+    Every method has a timeout and raises only DriverFailed.
+    """
+
+    async def anonymous_volumes(
+        self, task_ids: Collection[TaskId]
+    ) -> dict[TaskId, list[AnonymousVolume]]:
+        """Return the anonymous volumes that are not adopted yet, for each task that has started."""
+        ...
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
+        """Return what these Docker volumes hold, omitting those that cannot be examined."""
+        ...
+
+
 class VolumeUsage(msgspec.Struct, frozen=True):
     """The disk space and the number of files that a volume uses."""
 
@@ -43,6 +74,7 @@ class CopyProgress(msgspec.Struct, frozen=True):
 
     done_bytes: int = 0
     total_bytes: int = 0
+    awaits_lock: bool = False  # True while somebody else has locked the backup repository
 
 
 OnProgress = Callable[[CopyProgress], None]
@@ -124,6 +156,13 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     apps: dict[str, str] = {}  # the application that owned each volume, if any did, by volume name
 
 
+class VolumeArchive(NamedTuple):
+    """A tar stream of a volume that uses about `size_bytes`. Reading may raise VolumeFailed."""
+
+    size_bytes: int
+    chunks: AsyncIterator[bytes]
+
+
 class LocalVolumes(Protocol):
     """The API's access to this node's volumes and to the backup repository.
 
@@ -140,6 +179,18 @@ class LocalVolumes(Protocol):
 
     def progress(self, operation_id: str) -> CopyProgress | None:
         """Return the progress of an operation, or None if this node is not running it."""
+        ...
+
+    async def compose_volumes(self, project: str, names: Collection[str]) -> list[ComposeVolume]:
+        """Return those of the volumes that no cluster created, and the project's anonymous ones."""
+        ...
+
+    def export(self, name: str, engine_name: str) -> AbstractAsyncContextManager[VolumeArchive]:
+        """Yield an archive of one of the volume's copies, as it was at one instant."""
+        ...
+
+    async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
+        """Pass an archive to an import on this node, and return when that has stopped reading."""
         ...
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:

@@ -12,7 +12,13 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
-from cube.model.failovers import is_gone, leases_of_set, unacknowledged_failover, usable_copy
+from cube.model.failovers import (
+    is_gone,
+    lacks_last_copy,
+    leases_of_set,
+    unacknowledged_failover,
+    usable_copy,
+)
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     OperationKind,
@@ -46,6 +52,7 @@ class Blocker(enum.StrEnum):
     NO_LEASE = "no_lease"  # the name of the task that could still be running
     UNACKNOWLEDGED = "unacknowledged"  # the id of the earlier failover
     TOO_OLD = "too_old"  # the copy is more than max_loss behind
+    SHUT_DOWN = "shut_down"  # the host shut down in order, but could not send a last copy
     GAVE_UP = "gave_up"  # a failover was cancelled, needed consent, or failed too often
     TARGET_UNFIT = "target_unfit"  # why the copy's node cannot run the tasks
     NODE_UP = "node_up"  # nothing else is in the way, but the set's node is not down
@@ -85,10 +92,12 @@ def failover_outlook(
         return Outlook(Blocker.NO_LEASE, leases.unleased)
     if earlier := unacknowledged_failover(state, volume_set):
         return Outlook(Blocker.UNACKNOWLEDGED, earlier.id)
+    if lacks_last_copy(state, node.id, copy):
+        return Outlook(Blocker.SHUT_DOWN)
     is_down = is_gone(state, node.id)
     estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_down else now_ms
     last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
-    if min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
+    if node.shutdown is None and min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
         return Outlook(Blocker.GAVE_UP)

@@ -15,6 +15,7 @@ from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
+from cube.model.volume_contents import anonymous_volumes_of
 from cube.scheduler import cron, dependencies, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
@@ -200,6 +201,7 @@ class GroupPass:
                 draft.job.spec.type is JobType.SERVICE
                 and not self._is_everywhere
                 and not volumes_of(self.group)
+                and not anonymous_volumes_of(draft.state, task)
             )
             is_kept_version = is_current or self.phase.is_held or self.phase.is_gated
             is_due = rollout.drain_due(node, draft.now_ms)
@@ -425,6 +427,8 @@ class GroupPass:
 
     def _step(self, is_waiting: bool) -> None:
         draft, backlog = self.draft, self._backlog
+        waiting = (*backlog.outdated, *backlog.drained, *backlog.misplaced)
+        backlog.stateful = {task.id for task in waiting if anonymous_volumes_of(draft.state, task)}
         steps = rollout.next_steps(
             draft.job,
             self.name,

@@ -19,6 +19,13 @@ from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with
 from cube.model.task import Task
 from cube.model.volume_claims import unassigned_copies
+from cube.model.volume_contents import (
+    anonymous_volumes,
+    is_resumable,
+    may_keep_data,
+    needs_existing,
+)
+from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 
 
@@ -42,9 +49,11 @@ def local_volumes(
     ]
     for group_name, group_spec in ((name, group), *followers):
         for record in records_of(group_name, slot, group_spec):
-            volume = state.volume(job.volumes_id, *record) or _restored(state, job, *record)
+            volume = state.volume(job.volumes_id, *record) or _existing(state, job, *record)
             if volume is not None:
                 volumes.setdefault((volume.name, volume.node_id), volume)
+        for volume in anonymous_volumes(state, job, group_name, group_spec, slot):
+            volumes.setdefault((volume.name, volume.node_id), volume)
     # a new shared volume is created on the same node as the volumes mounted alongside it
     if not volumes:
         linked = (
@@ -55,15 +64,26 @@ def local_volumes(
     return tuple(volumes.values())
 
 
-def _restored(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
-    """Return a record that ties slot 0 to a restored volume that no slot uses yet, or None."""
-    if slot or not any(one.name == name and one.must_exist for one in state.storage.data.values()):
+def _existing(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
+    """Return a record that ties a slot to data that it has not used yet, or None.
+
+    Slot 0 gets a volume that was restored, imported or adopted. All slots get an external one.
+    """
+    is_external = needs_existing(job, name)
+    if slot and not is_external:
         return None
-    for data in unassigned_copies(state):
-        if data.name == name and data.node_id in state.nodes:
-            at, id_ = data.node_id, job.volumes_id
-            return Volume(name=name, node_id=at, job_id=id_, job=job.name, group=group, slot=slot)
-    return None
+    known = [data for data in state.storage.data.values() if data.name == name]
+    if is_external:
+        known = [data for data in known if data.must_exist or data.contents]
+    elif known:
+        known = [data for data in unassigned_copies(state) if data.name == name]
+    nodes = [data.node_id for data in known if data.node_id in state.nodes]
+    if not nodes:
+        return None
+    at = nodes[slot % len(nodes)]
+    return Volume(
+        name=name, node_id=at, job_id=job.volumes_id, job=job.name, group=group, slot=slot
+    )
 
 
 def pin_to_volumes(draft: WorkDraft) -> None:
@@ -130,6 +150,38 @@ def _pinned(
     if free:
         found.append(msgspec.structs.replace(request, slots=tuple(free)))
     return found
+
+
+def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None:
+    """Start a stopped job's tasks where their old containers are, if those nodes can take them."""
+    requests = []
+    for request in draft.requests:
+        homes = _container_homes(draft, request, by_group.get(request.group, ()))
+        if homes:
+            requests.append(_pin_request(request, list(homes.items())))
+            others = tuple(slot for slot in request.slots if slot not in homes)
+            request = msgspec.structs.replace(request, slots=others)
+        if request.slots:
+            requests.append(request)
+    draft.requests = requests
+
+
+def _container_homes(
+    draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task]
+) -> dict[int, NodeId]:
+    if request.only_on or request.replaces or request.spec.partner or not request.reason:
+        return {}
+    last = {task.slot: task for task in sorted(tasks, key=lambda task: task.fence)}
+    context = filters.Context(draft.state, request.spec, draft.now_ms, on_node=request.on_node)
+    return {
+        slot: node.id
+        for slot in request.slots
+        if (task := last.get(slot)) is not None
+        and is_resumable(draft.job, task, request.version or draft.job.version)
+        and may_keep_data(draft.state, task)
+        and (node := draft.state.nodes.get(task.node_id)) is not None
+        and not any(filters.reasons(context, node))
+    }
 
 
 def _pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:

@@ -20,7 +20,7 @@ from cube.scheduler import cron, filters, removed_groups
 from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
-from cube.scheduler.locality import pin_to_partners, pin_to_volumes
+from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
 from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
@@ -79,6 +79,7 @@ def reconcile(
             passes.append(reconcile_group(draft, name, group, tasks, is_behind))
     spare_moving_tasks(draft)
     pin_to_volumes(draft)
+    pin_to_containers(draft, by_group)
     pin_to_partners(draft, groups, by_group)
     removed_groups.free_capacity(draft)
     evaluate_deployment(

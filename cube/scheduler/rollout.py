@@ -128,7 +128,7 @@ class Backlog(msgspec.Struct):
     Each task is in exactly one list. Tasks in `rechecked` are up to date, except that their health
     checks have changed and may now fail. `unreliable` holds the ids of tasks that are not serving,
     or are up to date but not yet stable. Their slots are treated as if a replacement were already
-    in progress.
+    in progress. The tasks in `stateful` keep data in anonymous volumes, so they must stop first.
     """
 
     outdated: list[Task] = []
@@ -136,6 +136,11 @@ class Backlog(msgspec.Struct):
     misplaced: list[Task] = []
     rechecked: list[Task] = []
     unreliable: set[TaskId] = set()
+    stateful: set[TaskId] = set()
+
+    def may_overlap(self, task: Task, group: GroupSpec) -> bool:
+        """Return True unless the task holds something that its replacement needs."""
+        return task.id not in self.stateful and not binds_published_port(task, group)
 
     def __bool__(self) -> bool:
         return bool(self.outdated or self.drained or self.misplaced or self.rechecked)
@@ -175,7 +180,7 @@ def next_steps(
             if phase.is_gated:
                 if task.slot not in canaries:
                     continue
-                if needs_stop_first or binds_published_port(task, group):
+                if needs_stop_first or not backlog.may_overlap(task, group):
                     pending.append((task, StopReason.UPDATE, False))
                 else:  # canaries run alongside the old tasks, regardless of the update order
                     chosen.append(_step(task, StopReason.UPDATE, is_start_first=True))
@@ -205,7 +210,7 @@ def next_steps(
         if is_recheck:
             chosen.append(RolloutStep(task, reason, StepAction.UPDATE))
         else:
-            runs_alongside = is_start_first and not binds_published_port(task, group)
+            runs_alongside = is_start_first and backlog.may_overlap(task, group)
             chosen.append(_step(task, reason, runs_alongside))
         moving += 1
         unavailable += not is_unreliable

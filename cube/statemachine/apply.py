@@ -13,9 +13,10 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
+from cube.model.commands.storage import AdoptVolume, ReportVolumes
 from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.restarts import AnnounceRestart
+from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
 from cube.model.security.trust import RevokeTokens
 from cube.model.storage.operations import (
@@ -63,8 +64,8 @@ from cube.statemachine.handlers import (
     tasks,
     timekeeping,
     trust,
+    volume_contents,
     volume_operations,
-    volumes,
 )
 from cube.statemachine.handlers.audit import audit_events
 
@@ -197,12 +198,14 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.set_status(draft, body)
         case AnnounceRestart():
             return nodes.announce_restart(draft, body)
+        case AnnounceShutdown():
+            return nodes.announce_shutdown(draft, body)
         case c.SetEligibility() | c.SetDrain() | c.SetLabels():
             return nodes.configure_node(draft, body)
         case c.RemoveNode():
             return nodes.remove(draft, body)
-        case RelocateVolume():
-            return volumes.relocate(draft, body)
+        case RelocateVolume() | ReportVolumes() | AdoptVolume():
+            return volume_contents.change(draft, body)
         case StartVolumeOperation() | AdvanceVolumeOperation() | ForgetVolumeCopy():
             return volume_operations.change(draft, body)
         case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():

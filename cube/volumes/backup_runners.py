@@ -15,13 +15,14 @@ from cube.model.lifecycle import TaskState
 from cube.model.storage.operations import BackupRecord, FailureCode, engine_name, written_names
 from cube.model.task import Task
 from cube.model.volume_options import before_commands, options_of_set
-from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.core.restic_output import app_tags, retention_tag, size_tags, volume_tags
 from cube.volumes.core.retention import retention_of
+from cube.volumes.moves import PullImage, pull_images
 from cube.volumes.operation_loop import RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
 
@@ -43,6 +44,8 @@ async def back_up(
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
     options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
     async with staging.copy(volumes, tasks, options.pause_max_ms) as copy:
+        if missing := operation.state.storage.missing(volume_set.node_id, volumes):
+            raise VolumeFailed(FailureCode.NO_DATA, missing[0])
         return await _upload(state, volume_set, copy, repository, operation.report)
 
 
@@ -131,6 +134,20 @@ async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
     target = engine_name(request.as_name, request.id)
     await disk.create(target, app_of_volume(operation.state, request.as_name))
     await disk.copy(request.set_aside, target)
+
+
+async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullImage) -> None:
+    """Make sure that the tasks can start here with the data that was set aside."""
+    request, state = operation.request, operation.state
+    for copy in state.storage.set_aside_with(request.target, request.set_aside).values():
+        if copy.name not in request.names:
+            continue
+        if await disk.is_in_use(copy.engine_name):
+            raise VolumeFailed(FailureCode.IN_USE, copy.engine_name)
+        if await disk.usage(copy.engine_name) is None:
+            raise VolumeFailed(FailureCode.NO_DATA, copy.engine_name)
+    if request.source != request.target:
+        await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))
 
 
 async def _check_space(disk: VolumeDisk, size_bytes: int) -> None:

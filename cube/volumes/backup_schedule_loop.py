@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Callable
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
@@ -52,7 +52,6 @@ class BackupScheduleLoop:
         new_id: Callable[[], str],
         repository: Callable[[], BackupRepository],
         disk: Callable[[], VolumeDisk],
-        preparing: Container[str] = (),
     ) -> None:
         self._node_id = node_id
         self._states = states
@@ -62,13 +61,12 @@ class BackupScheduleLoop:
         self._new_id = new_id
         self._repository = repository
         self._disk = disk
-        self._preparing = preparing
 
     async def run_backups(self) -> None:
         while True:
             await self._wait_for_repository()
             state, now_ms = self._states.state, self._clock.now_ms()
-            due = schedule.next_backup(state, self._node_id, now_ms, self._preparing)
+            due = schedule.next_backup(state, self._node_id, now_ms)
             if due is not None:
                 request = StartVolumeOperation(
                     id=self._new_id(),

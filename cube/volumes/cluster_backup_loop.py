@@ -101,7 +101,7 @@ class ClusterBackupLoop:
         return POLL_INTERVAL_MS
 
     def _is_wanted(self, state: ClusterState) -> bool:
-        if not state.settings.volumes.repository or writer(state) != self._node_id:
+        if not state.settings.volumes.makes_backups or writer(state) != self._node_id:
             return False
         if is_repository_exposed(state):  # `cube status` says how to resume
             return False

@@ -192,7 +192,7 @@ class StandbyLoop:
             return None
         if standby.spare_id in self._read:
             return POLL_S
-        if pace.ended_ms is None or pace.requests:
+        if pace.ended_ms is None or pace.requests or rounds.is_last_round_due(state, standby):
             return 0
         options = options_of_set(state, volume_set)
         gap_ms = rounds.round_gap_ms(
@@ -217,6 +217,10 @@ class StandbyLoop:
             if failure != standby.failure:
                 _log.warning("standby_round_failed id=%s cause=%r", standby.id, str(error))
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
+        # The state machine would turn the copy into this failure, unknown to refresh().
+        if missing := self._states.state.storage.missing(standby.source, standby.names):
+            failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
+            record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
         accepted = await self._record(record)
         pace.ended_ms = self._clock.monotonic_ms()
         pace.took_ms = pace.ended_ms - began_ms
@@ -237,7 +241,7 @@ class StandbyLoop:
         # because it is too late by however long the record takes to reach the leader.
         at_ms = min(self._clock.now_ms(), self._log_epoch_ms + began_ms)
         result = await transfer.fill(copy_id)
-        if not result.size_bytes and standby.copy is not None and standby.copy.size_bytes:
+        if not result.size_bytes and rounds.must_have_files(self._states.state, standby):
             raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])  # the home has lost its data
         copy = StandbyCopy(
             node_id=self._node_id,

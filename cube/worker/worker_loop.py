@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -20,12 +21,13 @@ from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
+from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
-from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_sets import launch_copies, may_freeze
+from cube.model.volume_contents import launch_copies, resumed_by
+from cube.model.volume_sets import may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
@@ -43,6 +45,7 @@ from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
+from cube.worker.volume_watch import VolumeWatch
 
 # Change notifications from drivers are dropped when this many inputs are queued. The next resync
 # catches the missed changes.
@@ -101,6 +104,7 @@ class WorkerLoop:
         values: StoredValues,
         networks: LaunchNetworks,
         archive: FailureArchive | None = None,
+        volumes: VolumeWatch | None = None,
         on_started: Callable[[str, str, float], None] = lambda _driver, _step, _seconds: None,
         on_lease_wanted: Callable[[], None] = lambda: None,
         on_checked: Callable[[do.Probe, i.ProbeResult, int], None] = lambda *_: None,
@@ -130,13 +134,13 @@ class WorkerLoop:
         self._port_tests = PortTests(ports, drivers)
         self._values = values
         self._networks = networks
-        self._archive = archive
+        self._archive, self._volumes = archive, volumes
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
-        self._last_queued: tuple[list[Task], bool, Storage] | None = None
+        self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()
         # holds at most one result per task and per check, one view of the state, and HINTS_MAX hints
@@ -243,14 +247,16 @@ class WorkerLoop:
         """
         is_caught_up = self._is_caught_up()
         tasks = state.tasks_of_node(self._node_id)
-        last_queued = self._last_queued
+        node = state.nodes.get(self._node_id)
+        last_queued, shutdown = self._last_queued, None if node is None else node.shutdown
         if (
             last_queued is None
             or is_caught_up != last_queued[1]
             or not state.storage.differs_only_in_standbys(last_queued[2])
+            or shutdown != last_queued[3]
             or not are_same(tasks, last_queued[0])
         ):
-            self._last_queued = (tasks, is_caught_up, state.storage)
+            self._last_queued = (tasks, is_caught_up, state.storage, shutdown)
             is_waiting = self._newest is not None
             self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
@@ -505,7 +511,10 @@ class WorkerLoop:
                 return None
 
     async def _start(self, driver: Driver, instruction: do.Start) -> Observation:
-        launch = with_app_limits(instruction.launch, self._states.state.apps)
+        state = self._states.state
+        launch = with_app_limits(instruction.launch, state.apps)
+        if task := state.tasks.get(launch.task_id):
+            launch = msgspec.structs.replace(launch, resumes=resumed_by(state, task))
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)
@@ -553,6 +562,8 @@ class WorkerLoop:
                 item.message,
             )
         try:
+            if self._volumes is not None:
+                await self._volumes.before_reporting(report.reports)
             await self._propose(ReportTasks(self._node_id, report.reports))
         except (Unavailable, OutcomeUnknown) as error:
             _log.warning("report_failed reports=%d %s", len(report.reports), error)
@@ -566,17 +577,21 @@ def assignments_of(
 ) -> i.Assignments:
     """Build the state machine's Assignments input from the cluster state."""
     node = state.nodes.get(node_id)
+    holds = {
+        operation.id: operation.request.names
+        for operation in state.storage.operations
+        if operation.step is OperationStep.HOLDING and operation.request.source == node_id
+    }
+    if node is not None and node.shutdown is not None:
+        copied = (one.names for one in state.storage.standbys if one.source == node_id)
+        holds[SHUTDOWN_HOLD] = (*itertools.chain(*copied), *node.shutdown.tasks)
     return i.Assignments(
         tasks=tuple(_assigned_task(state, task) for task in tasks),
         index=state.index,
         leader_now_ms=state.now_ms,
         complete=is_caught_up,
         node_name="" if node is None else node.name,
-        holds={
-            operation.id: operation.request.names
-            for operation in state.storage.operations
-            if operation.step is OperationStep.HOLDING and operation.request.source == node_id
-        },
+        holds=holds,
     )
 
 
@@ -584,10 +599,8 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job = state.jobs.get(task.job_id)
     job_type = JobType.SERVICE if job is None else job.spec.type
     uses, digest = state.uses_of(task), state.digest_for(task)
-    group = state.group_of(task)
-    names = () if group is None else volumes_of(group)
-    copies = launch_copies(state, task.node_id, names)
-    return i.AssignedTask(task, group, job_type, uses, digest, copies)
+    copies = {} if task.released else launch_copies(state, task)
+    return i.AssignedTask(task, state.group_of(task), job_type, uses, digest, copies)
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

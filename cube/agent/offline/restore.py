@@ -24,9 +24,11 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
+from cube.model.commands.cluster import ChangeSettings, RaiseLevel
 from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import SINCE
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
@@ -164,7 +166,7 @@ def restore(
         node_id = NodeId(entropy.new_id())
         _issue_certificate(disk, saved.state, keys, node_id, names)
         more = () if is_insecure else _create_operator_token(disk, saved.state)
-        _make_raft(data_dir, saved.state, raft_address, more)
+        _make_raft(data_dir, saved.state, raft_address, (*more, *_stop_backups(saved.state)))
         record = NodeRecord(
             node_id=node_id,
             raft_address=raft_address,
@@ -274,6 +276,20 @@ def _create_operator_token(disk: FileDisk, state: ClusterState) -> tuple[Body, .
             description=RESTORED_OPERATOR,
             key=X509Certificates().token_key(token.secret),
         ),
+    )
+
+
+def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
+    """Keep the restored cluster from writing to the repository, since this may be only a drill."""
+    if not state.settings.volumes.repository:
+        return ()
+    volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True)
+    level = SINCE["VolumeSettings.is_read_only"]
+    holds = state.settings.hold_level
+    return (
+        ChangeSettings(hold_level=False),
+        RaiseLevel(level),
+        ChangeSettings(hold_level=holds, volumes=volumes),
     )
 
 

@@ -35,7 +35,7 @@ from cube.model.storage.operations import (
     SetAsideCopy,
     VolumeData,
 )
-from cube.model.storage.volumes import RelocateVolume, Volume, volumes_of
+from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     NodeVolumes,
@@ -54,6 +54,7 @@ from cube.model.volume_claims import (
     release_hint,
     resolve_reference,
 )
+from cube.model.volume_contents import mounted_by
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import sets_on
 
@@ -117,7 +118,7 @@ def _view(
             task.name
             for task in tasks
             if (task.group, task.slot, task.ended) == (volume.group, volume.slot, False)
-            and ((group := state.group_of(task)) is None or volume.name in volumes_of(group))
+            and (state.group_of(task) is None or volume.name in mounted_by(state, task))
         ),
         created_at=rfc3339(volume.created_at_ms),
         lost=bool(volume.lost_with),
@@ -128,6 +129,8 @@ def _view(
         engine_name=data.engine_name,
         standby=standby,
         failover=failover_view(unseen[-1]) if unseen else None,
+        target=volume.target,
+        missing=bool(data.missing_since_ms),
     )
 
 
@@ -136,7 +139,7 @@ class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Set either `node` or `empty`. `node` is the node that now has the data. `lost_with` names the
     removed node that held the volume, and is required if several removed nodes held a volume with
-    this name.
+    this name. `empty` also works for a volume whose data is missing from its node.
     """
 
     name: str
@@ -168,7 +171,8 @@ def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
     lost = [
         volume
         for volume in records_named(state, body.name)
-        if volume.lost_with and body.lost_with in ("", volume.lost_with, volume.node_id)
+        if body.lost_with in ("", volume.lost_with, volume.node_id)
+        if volume.lost_with or (body.empty and state.storage.missing(volume.node_id, [body.name]))
     ]
     # Prefer active records, so that the record of a volume that is no longer mounted by any job
     # does not make the name ambiguous.
@@ -268,7 +272,9 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
         if problem.code != "not_found":
             raise
     if reply is None or reply.status == HTTPStatus.NOT_FOUND:
-        if copy is None or (isinstance(copy, VolumeData) and not copy.must_exist):
+        if copy is None or (
+            isinstance(copy, VolumeData) and not (copy.must_exist or copy.contents)
+        ):
             return None
         reply = call.json(VolumeRemoved(node=node.name, name=name))
     command: ForgetVolumeCopy | RelocateVolume | None = None

@@ -26,6 +26,7 @@ class Lane(enum.StrEnum):
     TUNNELS = "forwarded connections"
     SAVES = "snapshots"
     IMAGES = "image transfers"
+    ARCHIVES = "volume imports and exports"
 
 
 # One token may use at most half of the request slots. That is enough for a team and its pipelines,

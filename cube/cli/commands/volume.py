@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import diverged_warnings, restore_hints
-from cube.cli.commands import volume_data, volume_failover
+from cube.cli.commands import volume_archives, volume_data, volume_failover
 from cube.cli.commands.volume_list import read_disks, volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
@@ -163,7 +163,7 @@ def volume_recover(
     """Recover a lost volume so that its tasks can start again.
 
     Use --node after the volume's host has rejoined, or after you have restored the data on another
-    host.
+    host. --empty also works for a volume that was deleted or emptied on its node.
     """
     if bool(node_name) == empty:
         each = f"cube volume recover {' '.join(names)}"
@@ -171,7 +171,7 @@ def volume_recover(
             USAGE, "pass either --node or --empty", hint=f"{each} --node NODE\n{each} --empty"
         )
     client = settings.client
-    volumes = [item for item in client.volumes() if item.lost]
+    volumes = [item for item in client.volumes() if item.lost or (empty and item.missing)]
     if unknown := set(names).difference(item.name for item in volumes):
         _refuse_set_aside(client, unknown)
     lost = [_find_lost(volumes, name, lost_with) for name in dict.fromkeys(names)]
@@ -212,6 +212,8 @@ def _refuse_set_aside(client: Client, names: set[str]) -> None:
 
 
 def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeView:
+    name, _, at = name.partition("@")
+    lost_with = lost_with or at
     by_node = {
         item.node_id: item
         for item in volumes
@@ -249,6 +251,9 @@ for item in (
     volume_data.volume_backup,
     volume_data.volume_history,
     volume_data.volume_restore,
+    volume_data.volume_undo,
+    volume_archives.volume_import,
+    volume_archives.volume_export,
     volume_failover.volume_failover,
     volume_failover.volume_ack,
     volume_data.volume_cancel,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at, utc_time
-from cube.cli.commands.volume_progress import source_of, starting, wait_for
+from cube.cli.commands.volume_progress import LOCKED, source_of, starting, wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
@@ -198,6 +198,28 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
     return [*lines, *warnings]
 
 
+@command("undo", waits=True)
+@volume_argument
+@yes_option
+def volume_undo(settings: Settings, name: str, yes: bool) -> None:
+    """Go back to the data that a volume had before its last restore, import or failover.
+
+    The tasks restart on the node that has that data. The current data is set aside in turn, so a
+    second undo brings it back. VOLUME may also name any data that was set aside.
+    """
+    with explaining(f"cannot bring back the earlier data of volume {name}"):
+        plan = settings.client.plan_undo(name)
+        what = f"the earlier data of {volumes_named(plan.volumes)}"
+        confirm(f"go back to {what}{settings.at_cluster}", plan.consequences, yes=yes)
+        for line in plan.consequences if yes else ():
+            note(line)
+        with starting("undo", plan.volumes[0]):
+            operation = settings.client.undo_replacement(plan)
+    wait_for(settings, operation, plan.tasks)
+    settings.report.done(f"brought back {what}")
+    note(f"brought back {what} on {plan.target}. next: cube volume ls")
+
+
 @command("cancel")
 @volume_argument
 def volume_cancel(settings: Settings, name: str) -> None:
@@ -235,6 +257,11 @@ def volume_history(settings: Settings, name: str) -> None:
             out(backup.snapshot)
     elif settings.output != "json":
         _print_history(history, name)
+        running = (
+            settings.client.volume_operation(one.id) for one in history.operations if one.is_active
+        )
+        if any(operation.awaits_lock for operation in running):
+            note(LOCKED)
     if (failure := history.repository_failure) is not None:
         what = f"cannot list the backups of volume {name}"
         raise CommandError(FAILED, what, failure.why, failure.hint)

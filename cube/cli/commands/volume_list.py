@@ -183,6 +183,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
     where = volume.node_name
     if volume.lost:
         where += f" ({style.state('lost')})"
+    elif volume.missing:
+        where += " (data missing)"
     elif volume.node_status != "ready":
         where += f" ({style.state(volume.node_status)})"
     backup, loss = "–", "lose everything"

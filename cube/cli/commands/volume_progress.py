@@ -20,6 +20,10 @@ from cube.client.errors import ApiProblem, ClientError, NoAgent
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
+LOCKED = (
+    "the backup is waiting for a lock on the repository. Cube removes a stale lock after 30 minutes; "
+    "if no restic is using the repository, remove it now with: restic unlock --remove-all"
+)
 POLL_S = 0.2
 RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is in place
 
@@ -80,8 +84,12 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
 def _until_done(
     settings: Settings, shown: Display, operation: OperationView, deadline: float | None
 ) -> OperationView:
-    name = operation.volumes[0]
+    name, is_lock_shown = operation.volumes[0], False
     while True:
+        if operation.awaits_lock and not is_lock_shown:
+            is_lock_shown = True
+            shown.pause()
+            note(LOCKED)
         shown.set_operations([operation])
         shown.update(())
         if (failure := operation.failure) is not None:

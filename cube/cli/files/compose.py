@@ -17,9 +17,10 @@ from cube.cli.output import note
 
 if TYPE_CHECKING:
     from cube.client.client import Client
-    from cube.compose.project import Composed
+    from cube.compose.assemble import ComposeFile
+    from cube.compose.project import Composed, FilesWanted
     from cube.compose.routes.withdraw import SiteRights
-    from cube.compose.surroundings import LocalFiles
+    from cube.compose.surroundings import LocalFiles, ProjectInputs
     from cube.model.job import JobSpec
     from cube.model.views.jobs import JobView
 
@@ -40,7 +41,7 @@ def read_compose(
     """
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
-    from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
+    from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed
     from cube.compose.surroundings import ProjectInputs
     from cube.model.errors import BadConfig
 
@@ -74,9 +75,7 @@ def read_compose(
                 mounted=mounted,
                 profiles=profiles,
             )
-            parsed = parse_project(composed, surroundings)
-            if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
-                parsed = parse_project(composed, replace(surroundings, may_nest_volumes=False))
+            parsed = _parse(composed, surroundings, client)
             if isinstance(parsed, Composed):
                 for sentence in parsed.notes if show_all_notes else parsed.warnings:
                     note(f"warning: {sentence}")
@@ -94,6 +93,26 @@ def read_compose(
         over = f", and over it {others}," if others else ""
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def _parse(
+    files: tuple[ComposeFile, ...], inputs: ProjectInputs, client: Client | None
+) -> Composed | FilesWanted:
+    """Parse the files, and parse them again if the cluster's volumes or applications matter."""
+    from cube.cli.files.volumes import imported_names
+    from cube.compose.project import Composed, parse_project
+    from cube.model.errors import BadConfig
+
+    try:
+        parsed = parse_project(files, inputs)
+    except BadConfig:
+        if client is None or not inputs.mounted:
+            raise
+        inputs = replace(inputs, volumes=imported_names(client))
+        parsed = parse_project(files, inputs)
+    if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
+        return parse_project(files, replace(inputs, may_nest_volumes=False))
+    return parsed
 
 
 def _nests_in_app(client: Client, spec: JobSpec) -> bool:

@@ -6,6 +6,8 @@ import os
 import stat
 from pathlib import Path
 
+import msgspec
+
 from cube.cli.files.read_gate import real_path
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.surroundings import LocalFile, LocalFiles
@@ -22,7 +24,8 @@ def files_at(path: Path) -> LocalFiles | None:
         if stat.S_ISREG(info.st_mode):
             return LocalFiles({"": _file(path, info.st_mode)})
         if stat.S_ISDIR(info.st_mode):
-            return _directory(path)
+            owner, mode = (info.st_uid, info.st_gid), info.st_mode & 0o777
+            return msgspec.structs.replace(_directory(path), owner=owner, mode=mode)
     except FileNotFoundError:
         return None
     except OSError as error:

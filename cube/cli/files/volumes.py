@@ -36,6 +36,26 @@ def volume_names(client: Client, job: str) -> set[str]:
     return names
 
 
+def imported_names(client: Client) -> frozenset[str]:
+    """Return the names of the cluster's volumes, including those that no job has mounted yet."""
+    names: set[str] = set()
+    with contextlib.suppress(ClientError):
+        names.update(one.name for one in (*client.volumes(), *client.volumes(retired=True)))
+        for node in client.nodes():
+            with contextlib.suppress(ApiProblem):
+                names.update(item.reference for item in client.node_volumes(node.name).items)
+    return frozenset(names)
+
+
+def anonymous_volumes(client: Client, job: str) -> list[tuple[str, str, str]]:
+    """Return the group, the path and the name of each of the job's anonymous volumes."""
+    return [
+        (one.group, one.target, one.name)
+        for one in client.volumes()
+        if one.job == job and one.target
+    ]
+
+
 def _retired_names(client: Client, job: str) -> set[str]:
     return {item.name for item in client.volumes(retired=True) if item.job == job}
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Protocol
@@ -27,7 +28,8 @@ from cube.model.launch import Launch
 
 log = logging.getLogger(__name__)
 
-SHORT_ID_CHARS = 12
+# A default host name needs no mask, because no job can make it equal the name of a service.
+_DEFAULT_NAME = re.compile(r"[0-9a-f]{12}")
 
 
 class Identities(Protocol):
@@ -64,7 +66,7 @@ class Confinement:
             mac_address = self._identities.mac_address(launch.task_id)
         except Unavailable as error:
             raise DriverFailed("network_not_ready", str(error), transient=True) from error
-        if name := launch.docker.hostname.lower():
+        if name := _chosen_name(launch.docker.hostname):
             self._host_names[launch.task_id] = name
         exposed = [over for over, other in self._starts.items() if name not in other.masked_names]
         own = asyncio.Event()
@@ -85,9 +87,8 @@ class Confinement:
         own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
         if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
             config = inspected["Config"]
-            # The container may be the previous agent's. By default, its host name is its short id.
-            if (name := config.get("Hostname")) and name != inspected["Id"][:SHORT_ID_CHARS]:
-                self._host_names[TaskId(config["Labels"][LABEL_TASK])] = name.lower()
+            if name := _chosen_name(config.get("Hostname") or ""):  # it may be an earlier agent's
+                self._host_names[TaskId(config["Labels"][LABEL_TASK])] = name
             self._identities.confine(inspected["Id"], inspected["State"]["Pid"], address)
 
     def renew_soon(self, container_id: str) -> None:
@@ -115,3 +116,7 @@ class Confinement:
             task.cancel()
         if self._renewals:
             await asyncio.wait(self._renewals)
+
+
+def _chosen_name(hostname: str) -> str:
+    return "" if _DEFAULT_NAME.fullmatch(hostname) else hostname.lower()

@@ -6,10 +6,11 @@ recognize, and let other SDK errors propagate to Engine, which translates them.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import docker.errors
 import msgspec
@@ -26,12 +27,16 @@ from cube.drivers.docker.labels import (
     LABEL_TASK_NAME,
     REASON_CHARS_MAX,
     Found,
+    IsAdopted,
     NodeLabels,
     Raw,
     container_name,
     gone,
     kept_name,
+    time_ns,
 )
+from cube.drivers.docker.layers import remove_layer
+from cube.drivers.docker.mounts import anonymous_mounts, unnamed_volumes
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Protocol
@@ -62,7 +67,7 @@ class Attachable(typing.Protocol):
 
 def find(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Raw | None:
     """Inspect the attempt's container. Return None if it is missing or not owned by this node."""
-    inspected = _inspect(client, container_name(task_id, attempt))
+    inspected = inspect(client, container_name(task_id, attempt))
     if inspected is None:  # the container may have been renamed
         matches = [
             container
@@ -70,7 +75,7 @@ def find(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int)
             if container.attempt == attempt
         ]
         inspected = next(
-            (_inspect(client, container.id) for container in matches if not container.is_kept), None
+            (inspect(client, container.id) for container in matches if not container.is_kept), None
         )
     return inspected if inspected and node_labels.matches(inspected["Config"]["Labels"]) else None
 
@@ -85,7 +90,7 @@ def running(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: i
     return inspected
 
 
-def _inspect(client: Client, name: str) -> Raw | None:
+def inspect(client: Client, name: str) -> Raw | None:
     try:
         inspected: Raw = client.inspect_container(name)
     except docker.errors.NotFound:
@@ -105,10 +110,18 @@ def _observe(
 ) -> Observation:
     observation = node_labels.observe(inspected, task_id, attempt)
     if observation.state is RunState.RUNNING:
+        if observation.partner and _has_restarted(client, observation.partner, inspected):
+            observation = msgspec.structs.replace(observation, partner="")
         return msgspec.structs.replace(observation, oom_kills=count_oom_kills(inspected))
     if observation.exit_code in NOT_EXECUTED and inspected["HostConfig"].get("Init"):
         return msgspec.structs.replace(observation, reason=_init_error(client, observation.handle))
     return observation
+
+
+def _has_restarted(client: Client, partner_id: str, follower: Raw) -> bool:
+    """Return True if the partner has a newer network than the one that the follower joined."""
+    partner = inspect(client, partner_id) or follower
+    return time_ns(partner["State"]["StartedAt"]) > time_ns(follower["State"]["StartedAt"])
 
 
 def _init_error(client: Client, container_id: str) -> str:
@@ -184,7 +197,8 @@ def _restore_name(client: Client, node_labels: NodeLabels, listed: Raw) -> Raw:
         return listed
     if listed["State"] != "running" or _is_copy(client, listed):
         return listed
-    name = container_name(TaskId(labels[LABEL_TASK]), int(labels[LABEL_ATTEMPT]))
+    task_id = TaskId(labels[LABEL_TASK])
+    name = container_name(task_id, node_labels.attempts.get(task_id) or int(labels[LABEL_ATTEMPT]))
     try:
         client.rename(listed["Id"], name)
     except docker.errors.APIError:  # the container has just exited, or the name is taken
@@ -212,16 +226,15 @@ def start(
     launch: Launch,
     config: Raw,
     *,
-    is_first: bool,
+    older: Sequence[Found] = (),
     session: Attachable | None = None,
     before_start: Callable[[Launch, str], None] = lambda _launch, _container_id: None,
 ) -> Observation:
-    """Start the attempt unless it has already been started, and return its state.
+    """Start the attempt in a new container unless it has already started, and return its state.
 
-    `is_first` means that the task has no containers on this node yet. In that case, starting takes
-    only three requests to the engine. `before_start` may refuse the start by raising DriverFailed.
+    `older` holds the containers of earlier attempts. `before_start` may refuse the start by raising
+    DriverFailed.
     """
-    older = [] if is_first else _earlier_attempts(client, node_labels, launch)
     if launch.clears_image_labels:
         config = with_image_labels_cleared(client, config)
     if session is not None:
@@ -232,7 +245,7 @@ def start(
             raise DriverFailed("attempt_superseded", "the command has already run", transient=False)
         session.connect(container_id, client.api_version)
     if status == "created":
-        _retire(client, older)
+        _retire(client, node_labels, older)
         try:
             before_start(launch, container_id)
         except DriverFailed:
@@ -271,8 +284,8 @@ def _create(
     )
 
 
-def _earlier_attempts(client: Client, node_labels: NodeLabels, launch: Launch) -> list[Found]:
-    """Return the task's earlier attempts. Raise DriverFailed if this attempt must not start."""
+def attempts_so_far(client: Client, node_labels: NodeLabels, launch: Launch) -> list[Found]:
+    """Return the task's containers. Raise DriverFailed if this attempt must not start."""
     others = listing(client, node_labels, launch.task_id)
     for container in others:
         if container.attempt > launch.attempt or (
@@ -287,17 +300,17 @@ def _earlier_attempts(client: Client, node_labels: NodeLabels, launch: Launch) -
             raise DriverFailed(
                 "still_running", f"attempt {container.attempt} still runs", transient=True
             )
-    return [container for container in others if container.attempt < launch.attempt]
+    return others
 
 
-def _retire(client: Client, older: list[Found]) -> None:
+def _retire(client: Client, node_labels: NodeLabels, older: Sequence[Found]) -> None:
     """Delete the containers of earlier attempts, but rename and keep the latest for its logs."""
     newest = max(
         (container.attempt for container in older if not container.is_unstarted), default=0
     )
     for container in older:
         if container.attempt != newest:
-            delete(client, container.id, force=container.is_kept)
+            delete(client, container.id, node_labels.is_adopted, force=container.is_kept)
         elif not container.is_kept:
             client.rename(container.id, kept_name(container.task_id, container.attempt))
 
@@ -318,21 +331,36 @@ def _start_created(client: Client, container_id: str, launch: Launch) -> None:
         raise
 
 
-def delete(client: Client, container_id: str, *, force: bool = False) -> None:
-    """Remove a container, if it exists, along with its anonymous volumes.
+def delete(
+    client: Client,
+    container_id: str,
+    is_adopted: IsAdopted = lambda _: True,
+    *,
+    force: bool = False,
+) -> None:
+    """Remove a container, if it exists, with those of its anonymous volumes that no slot keeps.
 
     The engine refuses to remove a running container unless `force` is set. Use `force` for
     containers that are kept for their logs. Such a container is running only if it was restarted
     manually.
     """
+    inspected = inspect(client, container_id)
+    if inspected is None:
+        return
+    has_run = inspected["State"]["Status"] != "created"
+    kept = {name for name in anonymous_mounts(inspected).values() if is_adopted(name)}
     try:
-        client.remove_container(container_id, v=True, force=force)
+        client.remove_container(container_id, v=not (has_run and kept), force=force)
     except docker.errors.NotFound:
-        pass
+        return
     except docker.errors.APIError as error:
         # Another client is already removing the container.
         if "already in progress" not in str(error.explanation):
             raise
+    for name in unnamed_volumes(inspected) - kept:
+        with contextlib.suppress(docker.errors.APIError):  # it is gone, or another attempt has it
+            client.remove_volume(name)
+    remove_layer(client, inspected)
 
 
 def signal(client: Client, container_id: str, name: str) -> None:
@@ -414,7 +442,7 @@ def remove_kept(client: Client, node_labels: NodeLabels) -> None:
     """Delete all containers that were kept for their logs."""
     for container in listing(client, node_labels):
         if container.is_kept:
-            delete(client, container.id, force=True)
+            delete(client, container.id, node_labels.is_adopted, force=True)
 
 
 def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_logs: bool) -> None:
@@ -432,7 +460,7 @@ def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_log
             )
     for container in task_containers:
         if container.is_unstarted or not keep_logs:
-            delete(client, container.id, force=container.is_kept)
+            delete(client, container.id, node_labels.is_adopted, force=container.is_kept)
         elif not container.is_kept:
             client.rename(container.id, kept_name(container.task_id, container.attempt))
 

@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import logging
 import weakref
-from collections.abc import AsyncIterator, Callable, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
 from functools import partial
 
 import msgspec
 
-from cube.drivers.docker import attach, containers, image_store, mesh, networks
+from cube.drivers.docker import attach, containers, image_store, layers, mesh, networks, restarts
 from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.containers import Attachable
 from cube.drivers.docker.endpoints import endpoints
@@ -27,7 +27,7 @@ from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_ove
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
-from cube.drivers.docker.labels import Found, NodeLabels, gone, network_names
+from cube.drivers.docker.labels import Found, IsAdopted, NodeLabels, gone, network_names
 from cube.drivers.docker.leases.guards import Guards
 from cube.drivers.docker.output import LogRequest, read_output
 from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
@@ -36,7 +36,7 @@ from cube.drivers.docker.request import check_allowed, container_config
 from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
 from cube.drivers.docker.stopping import ContainerStopper
-from cube.drivers.docker.storage import volumes
+from cube.drivers.docker.storage import contents, volumes
 from cube.drivers.docker.storage.file_mounts import FileMounts
 from cube.drivers.docker.storage.files import open_files
 from cube.drivers.docker.usage import UsageReader
@@ -57,9 +57,11 @@ from cube.model.launch import (
 )
 from cube.model.security import privileges
 from cube.model.sessions import ExecOrder
+from cube.model.storage.operations import Contents
 from cube.ports.clock import Clock
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint
+from cube.ports.volumes import AnonymousVolume
 
 __all__ = ["DockerDriver", "DockerSettings"]
 
@@ -96,6 +98,7 @@ class DockerDriver:
         registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
         identities: Identities | None = None,
+        is_adopted: IsAdopted = lambda _: False,
     ) -> None:
         """Create the driver.
 
@@ -108,7 +111,7 @@ class DockerDriver:
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
         self._cluster_id, self._node_id = cluster_id, node_id
-        self._labels = NodeLabels(cluster_id, node_id, boot_id())
+        self._labels = NodeLabels(cluster_id, node_id, boot_id(), is_adopted)
         self._usages = UsageReader(self._labels)
         self._maybe_engine: Engine | None = None
         self._maybe_images: Images | None = None
@@ -128,7 +131,7 @@ class DockerDriver:
         self._reported: dict[Identity, ContainerStatus] = {}
         # The highest attempt number that has a container, for each task. The map is complete once
         # `_is_listed` is set, because only this driver creates the containers.
-        self._attempts: dict[TaskId, int] = {}
+        self._attempts = self._labels.attempts
         self._is_listed = False
         self._starting: set[Identity] = set()
         self._locks: weakref.WeakValueDictionary[TaskId, asyncio.Lock] = (
@@ -301,6 +304,8 @@ class DockerDriver:
         self, launch: Launch, session: Attachable | None, *, is_first: bool
     ) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
+        if launch.resumes:
+            image = await self._layer_of(launch.resumes) or image
         launch = await self._file_mounts.provide(
             self._engine, mesh.with_resolver(launch), image, facts
         )
@@ -311,7 +316,7 @@ class DockerDriver:
 
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
             start_with = partial(
-                containers.start,
+                restarts.start,
                 client,
                 self._labels,
                 launch,
@@ -330,6 +335,15 @@ class DockerDriver:
         async with self._confinement.starting(launch) as endpoint:
             seen = await self._engine.call(partial(start, endpoint=endpoint))
         return await self._ends.with_exit_cause(seen)
+
+    async def _layer_of(self, task_id: TaskId) -> str:
+        """Return an image with the files that an ended task left in its container, or ""."""
+
+        def commit(client: Client) -> str:
+            found = containers.listing(client, self._labels, task_id)
+            return layers.commit_layer(client, found[-1].id) if found else ""
+
+        return await self._engine.call(commit, layers.COMMIT_TIMEOUT_MS)
 
     async def _restore_missing(self, launch: Launch, code: str) -> bool:
         """Restore an image or network that was removed after prepare() ran.
@@ -402,7 +416,14 @@ class DockerDriver:
     async def reap(self, removed: Set[NodeId]) -> int:
         """Delete the containers of nodes that have been removed. See cube.ports.reaper.Reaper."""
         others = removed - {self._node_id}
-        ended = await self._engine.call(partial(reap, cluster_id=self._cluster_id, removed=others))
+        ended = await self._engine.call(
+            partial(
+                reap,
+                cluster_id=self._cluster_id,
+                removed=others,
+                is_adopted=self._labels.is_adopted,
+            )
+        )
         self._files.reap(others)
         return ended
 
@@ -464,6 +485,15 @@ class DockerDriver:
     async def remove_volume(self, name: str) -> bool:
         remove = partial(volumes.remove_volume, node_labels=self._labels, name=name)
         return await self._engine.call(remove)
+
+    async def anonymous_volumes(
+        self, task_ids: Collection[TaskId]
+    ) -> dict[TaskId, list[AnonymousVolume]]:
+        find = partial(contents.anonymous_volumes, node_labels=self._labels, task_ids=task_ids)
+        return await self._engine.call(find)
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
+        return await self._engine.call(partial(contents.contents_by_name, names=names))
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""

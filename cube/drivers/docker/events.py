@@ -12,11 +12,9 @@ from cube.drivers.docker.engine.engine import Client, Engine, describe, is_timeo
 from cube.drivers.docker.engine.failures import refusal
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.labels import (
-    LABEL_ATTEMPT,
     LABEL_TASK,
     NodeLabels,
-    container_name,
-    kept_name,
+    attempt_in,
 )
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
@@ -129,17 +127,17 @@ class EventStream:
         try:
             event = json.loads(line)
             attributes, action = event["Actor"]["Attributes"], event["Action"].partition(":")[0]
-            task_id, attempt = TaskId(attributes[LABEL_TASK]), int(attributes[LABEL_ATTEMPT])
-            is_kept = attributes["name"] == kept_name(task_id, attempt)
-            is_other = not is_kept and attributes["name"] != container_name(task_id, attempt)
+            task_id = TaskId(attributes[LABEL_TASK])
+            parsed = attempt_in(attributes["name"], task_id)
             container_id = event["Actor"]["ID"]
             self._last_event_ns = max(self._last_event_ns, int(event.get("timeNano") or 0))
         except (ValueError, KeyError, TypeError, AttributeError):
             if line.strip():
                 log.debug("docker_event_unread line=%r", line[:200])
             return
-        if is_other:
+        if parsed is None:
             return
+        attempt, is_kept = parsed
         if not is_kept:
             self._loop.call_soon(self._ends.on_event, task_id, attempt, event)
         if action == "start":

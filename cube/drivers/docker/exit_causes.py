@@ -21,10 +21,9 @@ import msgspec
 from cube.drivers.docker.engine import transport
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import (
-    LABEL_ATTEMPT,
     LABEL_TASK,
     Raw,
-    container_name,
+    attempt_in,
     time_ns,
 )
 from cube.drivers.process.lease import NO_LEADER
@@ -301,7 +300,6 @@ def identity_in(event: Raw) -> tuple[TaskId, int] | None:
     Return None if the container is not Cube's, or is kept only for its logs.
     """
     attributes = event.get("Actor", {}).get("Attributes") or {}
-    task_id, attempt = TaskId(attributes.get(LABEL_TASK, "")), attributes.get(LABEL_ATTEMPT, "")
-    if not attempt.isdecimal() or attributes.get("name") != container_name(task_id, int(attempt)):
-        return None
-    return task_id, int(attempt)
+    task_id = TaskId(attributes.get(LABEL_TASK, ""))
+    parsed = attempt_in(attributes.get("name", ""), task_id)
+    return None if parsed is None or parsed[1] else (task_id, parsed[0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 
 from cube.model.launch import Observation, RunState
@@ -49,7 +50,11 @@ def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
         health = Health.HEALTHY if has_passed else Health.UNKNOWN
     last = (health_state.get("Log") or [{}])[-1]
     code = last.get("ExitCode", 0)
-    if health is Health.NONE or not code:
+    # The log outlives a restart of the container.
+    is_old = last.get("Start") and datetime.fromisoformat(last["Start"]) < datetime.fromisoformat(
+        inspected["State"]["StartedAt"]
+    )
+    if health is Health.NONE or not code or is_old:
         return health, ""
     test = (check.get("Test") or [""])[1:]
     output = " ".join((last.get("Output") or "").split())[:OUTPUT_CHARS_MAX]

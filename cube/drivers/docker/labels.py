@@ -1,6 +1,6 @@
 """Container names and labels that identify Cube's containers, and parsers for engine data.
 
-This module performs no I/O.
+This module never talks to the engine.
 """
 
 from __future__ import annotations
@@ -8,12 +8,14 @@ from __future__ import annotations
 import datetime
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
+import psutil
 
 from cube.drivers.docker.health import ContainerStatus, health_of, listed_health
+from cube.drivers.docker.leases.reach import RESTART_MARK
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import PAUSED, Launch, Observation, RunState
 from cube.model.lifecycle import Health
@@ -23,7 +25,7 @@ from cube.model.units import whole_number
 LABEL_CLUSTER = "cube.cluster"
 LABEL_NODE = "cube.node"
 LABEL_TASK = "cube.task"
-LABEL_ATTEMPT = "cube.attempt"
+LABEL_ATTEMPT = "cube.attempt"  # the container's first attempt; its name has the current one
 LABEL_TASK_NAME = "cube.task_name"
 LABEL_TTY = "cube.tty"  # set if the container has a terminal, so its output is not framed
 LABEL_BOOT = "cube.boot"  # boot id of the agent's host when the container was created
@@ -45,6 +47,8 @@ _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 Raw = Mapping[str, Any]  # JSON from the engine
+# A function that tells whether the cluster has taken over the Docker volume with this name.
+IsAdopted = Callable[[str], bool]
 
 
 def container_name(task_id: TaskId, attempt: int) -> str:
@@ -58,6 +62,33 @@ def container_name(task_id: TaskId, attempt: int) -> str:
 def kept_name(task_id: TaskId, attempt: int) -> str:
     """Return the name of a finished attempt's container that is kept only for its logs."""
     return f"{KEPT_PREFIX}{task_id}-{attempt}"
+
+
+def restarting_name(task_id: TaskId, attempt: int, inspected: Raw) -> str:
+    """Return the name that an exited container has while it is being started for a new attempt.
+
+    The name records the previous start, so that the old exit never passes for the new attempt's.
+    """
+    return f"{container_name(task_id, attempt)}{_restart_suffix(inspected)}"
+
+
+def awaits_restart(inspected: Raw) -> bool:
+    """Return True if the container has been named for a new attempt, but has not started it."""
+    name = str(inspected.get("Name", ""))
+    return RESTART_MARK in name and name.endswith(_restart_suffix(inspected))
+
+
+def _restart_suffix(inspected: Raw) -> str:
+    return f"{RESTART_MARK}{time_ns(inspected['State']['StartedAt'])}"
+
+
+def attempt_in(name: str, task_id: str) -> tuple[int, bool] | None:
+    """Return the attempt in the name of a task's container, and whether it is a kept_name()."""
+    stem, _, number = name.removeprefix("/").partition(RESTART_MARK)[0].rpartition("-")
+    attempt = whole_number(number)
+    if attempt is None or stem not in (NAME_PREFIX + task_id, KEPT_PREFIX + task_id):
+        return None
+    return attempt, stem == KEPT_PREFIX + task_id
 
 
 def network_names(launch: Launch) -> tuple[str, ...]:
@@ -90,6 +121,7 @@ class Found(msgspec.Struct, frozen=True):
     is_kept: bool
     has_tty: bool = False
     health: Health = Health.NONE
+    has_volumes: bool = False
 
     @property
     def is_running(self) -> bool:
@@ -110,8 +142,17 @@ _RUNNING = frozenset({"running", "paused", "restarting"})
 class NodeLabels:
     """The labels that identify the containers of one node in one cluster."""
 
-    def __init__(self, cluster_id: ClusterId, node_id: NodeId, boot_id: str = "") -> None:
+    def __init__(
+        self,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+        boot_id: str = "",
+        is_adopted: IsAdopted = lambda _: False,
+    ) -> None:
         """Create the labels. `boot_id` identifies this host's current boot."""
+        self.is_adopted = is_adopted
+        # The highest attempt of each task that has a container, since no label can be changed.
+        self.attempts: dict[TaskId, int] = {}
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._boot_id = boot_id
@@ -138,11 +179,17 @@ class NodeLabels:
         is_same_boot = labels.get(LABEL_BOOT, self._boot_id) == self._boot_id
         if observation.state is not RunState.EXITED or is_same_boot:
             return observation
+        was_restarted = labels.get(LABEL_ATTEMPT) != str(attempt)
+        if was_restarted and observation.started_at_ms >= psutil.boot_time() * 1000:
+            return observation
         exit_code = None if observation.exit_code == EXIT_UNKNOWN else observation.exit_code
         return msgspec.structs.replace(observation, exit_code=exit_code, interrupted=HOST)
 
     def volume_labels(self) -> dict[str, str]:
         return {LABEL_CLUSTER: self._cluster_id}
+
+    def owns_volume(self, name: str, labels: Mapping[str, str]) -> bool:
+        return labels.get(LABEL_CLUSTER) == self._cluster_id or self.is_adopted(name)
 
     def filters(self, task_id: TaskId | None = None) -> list[str]:
         """Return values for the engine's `label` filter, all of which must match."""
@@ -168,11 +215,11 @@ class NodeLabels:
         labels = listed.get("Labels") or {}
         if not self.matches(labels):
             return None
-        task_id, attempt = TaskId(labels[LABEL_TASK]), int(labels[LABEL_ATTEMPT])
-        names = {name.removeprefix("/") for name in listed.get("Names") or ()}
-        is_kept = kept_name(task_id, attempt) in names
-        if not is_kept and container_name(task_id, attempt) not in names:
+        task_id = TaskId(labels[LABEL_TASK])
+        parsed = [one for name in listed.get("Names") or () if (one := attempt_in(name, task_id))]
+        if not parsed:
             return None
+        attempt, is_kept = parsed[0]
         has_tty = bool(labels.get(LABEL_TTY))
         return Found(
             listed["Id"],
@@ -182,6 +229,7 @@ class NodeLabels:
             is_kept,
             has_tty,
             listed_health(listed),
+            any(mount.get("Name") for mount in listed.get("Mounts") or ()),
         )
 
 
@@ -210,7 +258,7 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
             health_message=health_message,
             image_port=_lowest_port(inspected),
         )
-    if status not in ("exited", "dead"):
+    if status not in ("exited", "dead") or awaits_restart(inspected):
         return gone(task_id, attempt)
     exit_code = int(state["ExitCode"])
     # The engine also sets OOMKilled when only a child process was killed and the task succeeded.

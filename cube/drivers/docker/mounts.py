@@ -14,6 +14,8 @@ from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
+from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
+from cube.model.storage.copies import has_own_owner
 from cube.model.storage.filesystems import host_flag, location_options
 
 SUBPATH_API_VERSION = (1, 45)  # Docker Engine 26
@@ -80,7 +82,7 @@ def _mount(mount: MountSpec, launch: Launch, node_labels: NodeLabels) -> Raw:
         "Target": mount.target,
         "ReadOnly": mount.read_only,
     }
-    options: dict[str, object] = {"NoCopy": True} if mount.no_copy else {}
+    options: dict[str, object] = {"NoCopy": True} if mount.no_copy or has_own_owner(mount) else {}
     if mount.subpath:
         options["Subpath"] = mount.subpath
     match mount.type:
@@ -123,3 +125,21 @@ def _tmpfs_options(mount: MountSpec) -> str:
         return ""
     size = f"size={mount.size_bytes}" if mount.size_bytes else ""
     return ",".join(filter(None, ["ro" if mount.read_only else "rw", *special, size]))
+
+
+def unnamed_volumes(inspected: Raw) -> set[str]:
+    """Return the container's volumes that the engine named, including those of file systems."""
+    asked = {one.get("Source") for one in inspected.get("HostConfig", {}).get("Mounts") or ()}
+    names = (str(mount.get("Name")) for mount in inspected.get("Mounts") or ())
+    return {name for name in names if ANONYMOUS_NAME.fullmatch(name) and name not in asked}
+
+
+def anonymous_mounts(inspected: Raw) -> dict[str, str]:
+    """Map the path of each volume that the container's request did not list to its name."""
+    asked = inspected.get("HostConfig", {}).get("Mounts") or ()
+    targets, names = {clean_path(one["Target"]) for one in asked}, unnamed_volumes(inspected)
+    return {
+        path: mount["Name"]
+        for mount in inspected.get("Mounts") or ()
+        if mount.get("Name") in names and (path := clean_path(mount["Destination"])) not in targets
+    }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, closing
@@ -112,15 +113,19 @@ async def read_output(
     # Follow the log from the last line that was sent, or from the current time if `tail` is 0.
     live = LogRequest(wanted.streams, 0 if wanted.tail == 0 else None, since_ns, follow=True)
     container: Found | None = newest
+    if wanted.tail == 0:
+        since_ns = max(since_ns, time.time_ns())
     while container is not None:
         async with aclosing(_read(engine, container, live)) as batches:
             async for batch in batches:
+                since_ns = max(since_ns, time_ns(batch.until.decode(errors="replace")) + 1)
                 for chunk in batch.chunks:
                     yield chunk
         ended = container.attempt
         later = await _containers_of(engine, marks, task_id)
         container = next((other for other in later if other.attempt > ended), None)
-        live = msgspec.structs.replace(live, tail=None, since_ns=wanted.since_ns)
+        # The next attempt usually continues the same container's log.
+        live = msgspec.structs.replace(live, tail=None, since_ns=since_ns)
 
 
 async def _containers_of(engine: Engine, marks: NodeLabels, task_id: TaskId) -> list[Found]:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Set
 
-import docker.errors
-
+from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NODE, NodeLabels
+from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NODE, IsAdopted, NodeLabels
 from cube.model.ids import ClusterId, NodeId
 
 log = logging.getLogger(__name__)
 
 
-def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
+def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId], is_adopted: IsAdopted) -> int:
     """Delete all containers of the removed nodes and return the count.
 
     This includes containers that were kept for their logs.
@@ -29,13 +28,6 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
         log.warning(
             "container_reaped node=%s task=%s id=%s", node_id, container.task_id, container.id
         )
-        try:
-            client.remove_container(container.id, v=True, force=True)
-        except docker.errors.NotFound:
-            continue
-        except docker.errors.APIError as error:
-            # Another agent on this engine is already removing the container.
-            if "already in progress" not in str(error.explanation):
-                raise
+        containers.delete(client, container.id, is_adopted, force=True)
         count += 1
     return count

@@ -5,6 +5,8 @@ The functions are pure, except that they read the size of this host's memory.
 
 from __future__ import annotations
 
+import math
+
 from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import CONTAINER_NETWORK_PREFIX, NodeLabels, network_names
@@ -39,6 +41,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
     check_volume_paths(*(mount.target for mount in launch.mounts if mount.is_engine_volume))
+    check_volume_paths(*launch.docker.volumes)
     missing = allowed.missing_privileges(
         allowed.required_privileges(launch.docker, launch.mounts), ",".join(allow)
     )
@@ -98,6 +101,8 @@ def container_config(
         "User": launch.user,
         "WorkingDir": launch.working_dir,
         "StopSignal": launch.stop_signal,
+        "StopTimeout": math.ceil(launch.stop_timeout_ms / 1000),  # for when the engine shuts down
+        "Volumes": {path: {} for path in options.volumes},
         "Healthcheck": {} if options.healthcheck else {"Test": ["NONE"]},
         "Hostname": options.hostname,
         "NetworkingConfig": _networking(launch, endpoint),

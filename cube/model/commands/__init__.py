@@ -57,12 +57,14 @@ from cube.model.commands.scheduling import (
     TaskReport,
 )
 from cube.model.commands.storage import (
+    AdoptVolume,
     AdvanceCertificate,
     ForgetCertificates,
     OwnSecret,
     PushImage,
     RemoveImage,
     RemoveStored,
+    ReportVolumes,
     StoreVersion,
 )
 from cube.model.commands.trust import (
@@ -82,7 +84,7 @@ from cube.model.commands.trust import (
     UseJoinToken,
 )
 from cube.model.ids import CommandId
-from cube.model.restarts import AnnounceRestart
+from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
 from cube.model.security.audit import AuditNote
 from cube.model.security.trust import RevokeTokens
@@ -190,6 +192,9 @@ Body = (
     | SetLabels
     | RemoveNode
     | RelocateVolume
+    | ReportVolumes
+    | AdoptVolume
+    | AnnounceShutdown
     | StartVolumeOperation
     | AdvanceVolumeOperation
     | ForgetVolumeCopy

@@ -1,11 +1,13 @@
-"""Commands that store secrets, configs, site certificates and images."""
+"""Commands that store secrets, configs, site certificates and images, or record volumes."""
 
 from __future__ import annotations
 
 import msgspec
 
+from cube.model.ids import NodeId, TaskId
 from cube.model.images.repository import PushedImage
 from cube.model.network.certificates import SiteCertificate
+from cube.model.storage.operations import Contents
 from cube.model.storage.stored_values import StoredKind
 
 
@@ -91,3 +93,41 @@ class RemoveImage(msgspec.Struct, frozen=True, tag="unimage"):
 
     repository: str
     reference: str
+
+
+class WrittenVolume(msgspec.Struct, frozen=True):
+    """An anonymous volume to which a task has written."""
+
+    task_id: TaskId
+    target: str
+    engine_name: str
+
+
+class SeenVolume(msgspec.Struct, frozen=True):
+    """What a node found in the Docker volume that it took for the volume's current copy."""
+
+    name: str
+    engine_name: str
+    contents: Contents
+
+
+class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):
+    """A node's report of what its volumes hold. Outdated parts are ignored."""
+
+    node_id: NodeId
+    written: tuple[WrittenVolume, ...] = ()
+    seen: tuple[SeenVolume, ...] = ()
+
+
+class AdoptVolume(msgspec.Struct, frozen=True, kw_only=True, tag="volume_adopt"):
+    """A command to take over a Docker volume that the cluster did not create.
+
+    A named volume keeps its name. An anonymous one, which has a `target`, goes to the given slot.
+    """
+
+    node_id: NodeId
+    engine_name: str
+    job: str = ""
+    group: str = ""
+    slot: int = 0
+    target: str = ""

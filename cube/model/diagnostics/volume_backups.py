@@ -14,11 +14,16 @@ from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
-from cube.model.volume_options import DEFAULT_OPTIONS
+from cube.model.volume_options import DEFAULT_OPTIONS, options_of_set
+from cube.model.volume_sets import set_or_alone
 
 FIRST_BACKUP_MS = 3_600_000  # a volume may be this old before it needs a backup
 LATE_INTERVALS = 2  # a backup is late once it is this many intervals old
 FAILURES_SHOWN_MAX = 3
+READ_ONLY = (
+    "backups are paused, as in any restored cluster; once no other cluster uses the repository, "
+    "take it over with cube cluster settings volume_backups=on"
+)
 
 _STAGES = {
     CheckStage.PRUNE: "the weekly deletion of old backups",
@@ -54,7 +59,10 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
         job = state.jobs.get(record.job_id)
         if job is None or job.deleted or record.lost_with or record.name.startswith("/"):
             continue
-        if interval_ms := job.spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms:
+        options = job.spec.volumes.get(record.name, DEFAULT_OPTIONS)
+        if record.target:
+            options = options_of_set(state, set_or_alone(state, record.node_id, record.name))
+        if interval_ms := options.backup_ms:
             key, own = (record.name, record.node_id), (interval_ms, record.created_at_ms)
             wanted[key] = min(own, wanted.get(key, own))
     has_repository = bool(state.settings.volumes.repository)
@@ -133,7 +141,7 @@ def _failure(volume: WatchedVolume, now_ms: int) -> str:
 
 def repository_warnings(state: ClusterState) -> list[str]:
     """Return the warnings that concern the backup repository as a whole."""
-    warnings = []
+    warnings = [READ_ONLY] if state.settings.volumes.is_read_only else []
     if is_repository_exposed(state):
         warnings.append(
             "the cluster's state, keys and images are not backed up, because a thief may be able to "

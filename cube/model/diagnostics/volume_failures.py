@@ -12,6 +12,8 @@ _VERBS = {
     OperationKind.BACKUP: "back up",
     OperationKind.RESTORE: "restore",
     OperationKind.FAILOVER: "fail over",
+    OperationKind.IMPORT: "import",
+    OperationKind.UNDO: "bring back the earlier data of",
 }
 _UNFIT = {
     Obstacle.NOT_READY.value: "takes no new tasks",
@@ -58,6 +60,11 @@ _TEXTS = {
     FailureCode.IMAGE: ("{node} could not pull an image: {detail}", "{again}"),
     FailureCode.ENGINE: ("the container engine failed: {detail}", "cube node show {node}"),
     FailureCode.TRANSFER: ("the copying failed: {detail}", "{again}"),
+    FailureCode.BAD_ARCHIVE: (
+        "the archive cannot be unpacked: {detail}",
+        "check it with tar -tf; it must be complete, with relative paths that have no ..",
+    ),
+    FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again} PATH"),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
         "raise the volume's pause_max in the job file, or back up at a quieter time",
@@ -154,10 +161,9 @@ def describe_set_aside(copy: SetAsideView) -> tuple[str, str]:
     """Return the error and the hint for a command that was given set-aside data as its volume."""
     return (
         f"{copy.reference} is old data of volume {copy.volume}, "
-        f"which a {copy.replaced_by} set aside on {copy.node_name}",
+        f"which an earlier {copy.replaced_by} set aside on {copy.node_name}",
         f"{copy.open_command}    (copies it into a new volume)\n"
-        f"its files are in the Docker volume {copy.name} on {copy.node_name}; "
-        "to read them or put them back, see docs/volumes.md#undo-a-restore",
+        f"cube volume undo {copy.reference}@{copy.node_name}    (makes it current again)",
     )
 
 
@@ -193,6 +199,8 @@ def _detail(failure: VolumeFailure) -> str:
             return f"exit code {code}"
         case FailureCode.REPOSITORY_GONE, _:
             return "has been replaced by another one" if detail else "is no longer at its address"
+        case FailureCode.BAD_ARCHIVE, []:
+            return "it is truncated"
         case FailureCode.TARGET_UNFIT, _:
             return _UNFIT.get(detail, f"cannot run the tasks ({detail})")
         case _:

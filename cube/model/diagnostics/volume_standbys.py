@@ -152,12 +152,10 @@ def describe_rescue(state: ClusterState, node_id: NodeId, name: str) -> str:
     copy = None if volume_set is None else usable_copy(state, volume_set)
     if copy is None or is_gone(state, node_id):
         return ""
-    home = state.name_of_node(node_id)
     return (
         f"{state.name_of_node(copy.node_id)} has a copy that is good until "
-        f"{format_time(copy.at_ms)}; to use it, stop the agent on {home}, wait until cube node ls "
-        f"shows it as down, run cube volume failover {volume_reference(state, node_id, name)}, "
-        "and start the agent again (docs/volumes.md#if-a-docker-volume-was-deleted)"
+        f"{format_time(copy.at_ms)}; to use it, run cube volume failover "
+        f"{volume_reference(state, node_id, name)}"
     )
 
 
@@ -191,6 +189,8 @@ def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:
 def describe_loss(failover: Failover) -> str:
     """Describe the writes that a failover gave up, and where they may still be."""
     source, since = failover.source_name, format_time(failover.good_until_ms)
+    if 0 < failover.stopped_by_ms < failover.good_until_ms:
+        return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
     contact = f"last contact by {format_time(failover.last_seen_ms)}"
     if failover.stopped_by_ms:
         span = f"those up to and including {format_time(failover.stopped_by_ms)} may be lost"

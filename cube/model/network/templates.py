@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 
-from cube.model.job import GroupSpec
+from cube.model.job import DriverName, GroupSpec
 from cube.model.task import Task
 
 HOSTNAME_CHARS_MAX = 64  # the kernel's HOST_NAME_MAX
@@ -30,7 +31,23 @@ def expand(text: str, task: Task, node_name: str) -> str:
 
 
 def hostname_of(task: Task, group: GroupSpec, node_name: str) -> str:
-    """Return the host name that the group gives the task, or "" if the engine chooses it."""
+    """Return the task's host name, or "" if the engine chooses it."""
+    if not group.docker.hostname:
+        return _slot_hostname(task, group)
     if not group.templates:
         return group.docker.hostname
     return expand(group.docker.hostname, task, node_name)[:HOSTNAME_CHARS_MAX]
+
+
+def _slot_hostname(task: Task, group: GroupSpec) -> str:
+    """Return a name that all tasks of the slot share, because RabbitMQ finds its data by it.
+
+    It looks like Docker's default, and so cannot collide with the name of a service.
+    """
+    options = group.docker
+    is_shared = "host" in (options.network_mode, options.uts) or ":" in options.network_mode
+    # Programs that talk to the engine take their host name for the id of their container.
+    needs_id = any(mount.source.endswith("/docker.sock") for mount in group.mounts)
+    if task.one_off or task.driver != DriverName.DOCKER or is_shared or needs_id:
+        return ""
+    return hashlib.blake2b(task.name.encode(), digest_size=6).hexdigest()

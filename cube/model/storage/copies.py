@@ -67,6 +67,12 @@ def is_file_volume(mount: MountSpec) -> bool:
     return mount.type is MountType.VOLUME and mount.source.endswith(FILE_VOLUME_SUFFIX)
 
 
+def has_own_owner(mount: MountSpec) -> bool:
+    """Return True for a volume that gets its owner or mode from the job instead of the image."""
+    is_given = bool(mount.mode) or mount.uid is not None or mount.gid is not None
+    return mount.type is MountType.VOLUME and is_given
+
+
 def is_copy_name(name: str) -> bool:
     """Return True if the name is reserved for the Docker volumes of moves, backups and restores."""
     return name.startswith(STAGING_PREFIX) or COPY_SEPARATOR in name.removesuffix(

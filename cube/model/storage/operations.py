@@ -16,6 +16,8 @@ import msgspec
 from cube.model.ids import NodeId
 
 COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAME.cube-ID
+# A copy id that begins with this is the whole name of a Docker volume that Cube has adopted.
+ADOPTED = "="
 # Users add this to a volume's name to refer to its original data after a move or restore.
 ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 # The names of a backup's temporary Docker volumes begin with this prefix and the node's id.
@@ -34,6 +36,15 @@ SET_ASIDE_MAX = 10_000
 UNASSIGNED_MAX = 1_000
 SAFE_REPOSITORIES_MAX = 100  # the oldest ids are dropped first, and then count as exposed
 DETAIL_CHARS_MAX = 300
+# What imports and exports keep. ACLs are extended attributes, and SELinux labels belong to the host.
+GNU_TAR_OPTIONS = (
+    "--numeric-owner",
+    "--xattrs",
+    "--xattrs-include=*",
+    "--xattrs-exclude=security.selinux",
+)
+ARCHIVE_TYPE = "application/x-tar"
+SIZE_HEADER = "X-Cube-Size"  # an export's approximate size in bytes
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long the source node keeps a moved volume's old data
 CLAIM_MS = 120_000  # lifetime of the lock for initialising a backup repository
 
@@ -43,6 +54,16 @@ class OperationKind(enum.StrEnum):
     BACKUP = "backup"
     RESTORE = "restore"
     FAILOVER = "failover"  # make the standby's last good copy current (see standbys.py)
+    IMPORT = "import"  # fill a new copy from an archive that a client uploads
+    UNDO = "undo"  # make data that was set aside current again
+
+
+class Contents(enum.IntEnum):
+    """What a Docker volume holds, from least to most."""
+
+    ABSENT = 0
+    EMPTY = 1  # nothing but hidden files, sockets and the like
+    FILLED = 2
 
 
 class OperationStep(enum.StrEnum):
@@ -92,6 +113,8 @@ class FailureCode(enum.StrEnum):
     # the id of the repository that is now at the address, if any
     REPOSITORY_GONE = "repository_gone"
     REPOSITORY = "repository"  # the output of restic
+    BAD_ARCHIVE = "bad_archive"  # the output of tar, or nothing if the archive is truncated
+    UPLOAD_BROKEN = "upload_broken"
 
 
 class VolumeFailure(msgspec.Struct, frozen=True):
@@ -108,6 +131,12 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     # True if Cube generated the repository's password and nobody has confirmed saving it elsewhere
     is_password_unsaved: bool = False
     standby_ms: int = 0  # the default of VolumeOptions.standby_ms; 0 means no standby
+    # True in a restored cluster, whose original may still be running, until it is told to take over
+    is_read_only: bool = False
+
+    @property
+    def makes_backups(self) -> bool:
+        return bool(self.repository) and not self.is_read_only
 
     @property
     def identity(self) -> tuple[str, str]:
@@ -134,6 +163,9 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `series`: an id that distinguishes this volume's backups from those of other
       volumes with the same name. It stays the same when the volume moves.
     - `backup_failure`: why the last backup failed, or None if it succeeded.
+    - `contents`: the most that the node has seen in the Docker volume.
+    - `missing_since_ms`: when the node found less than that, or 0 if the data is there.
+    - `may_be_empty`: True if a task has been seen to empty the volume and carry on, like a spool.
     """
 
     node_id: NodeId
@@ -145,6 +177,9 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     backup_failure: VolumeFailure | None = None
     backup_tried_at_ms: int = 0
     backup_failures: int = 0  # consecutive failed backups
+    contents: Contents = Contents.ABSENT
+    missing_since_ms: int = 0
+    may_be_empty: bool = False
 
     @property
     def engine_name(self) -> str:
@@ -165,6 +200,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     replaced_by: OperationKind
     at_ms: int
     is_kept: bool = False
+    series: str = ""  # that of the volume whose data this was, if it is known
 
     @property
     def expires(self) -> bool:
@@ -177,7 +213,11 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def reference(self) -> str:
         """Return the name by which users refer to this copy. It always differs from `name`."""
-        return self.engine_name if self.copy_id else self.name + ORIGINAL_SUFFIX
+        if self.engine_name == self.name:
+            return self.name + ORIGINAL_SUFFIX
+        if self.copy_id.startswith(ADOPTED):
+            return engine_name(self.name, id_from_seed(self.copy_id))
+        return self.engine_name
 
 
 class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
@@ -189,7 +229,8 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     entry, which is restored to a new volume of that name while the original is left unchanged.
     `for_drain` marks a move that was started by draining the source node. `is_automatic` marks a
     failover that the leader started because of `max_loss`. A restore with `as_name` may copy the
-    Docker volume `set_aside` on the same node, instead of reading a snapshot.
+    Docker volume `set_aside` on the same node, instead of reading a snapshot. An undo goes back to
+    `set_aside` on `target`, and to the copies that were set aside together with it.
     """
 
     id: str
@@ -202,6 +243,11 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     for_drain: bool = False
     is_automatic: bool = False
     set_aside: str = ""
+
+    @property
+    def reads_only_set_aside(self) -> bool:
+        """Return True if the operation leaves the current data of `names` alone."""
+        return bool(self.set_aside and self.as_name)
 
     @property
     def uses_standby(self) -> bool:
@@ -237,7 +283,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     def uses(self, node_id: NodeId, name: str) -> bool:
         """Return True if the operation reads or replaces the named volume on this node."""
         request = self.request
-        if node_id == request.source and name in request.names and not request.set_aside:
+        if node_id == request.source and name in request.names and not request.reads_only_set_aside:
             return True
         return node_id == request.target and name in written_names(request)
 
@@ -332,6 +378,8 @@ def data_key(node_id: NodeId, name: str) -> str:
 
 def engine_name(name: str, copy_id: str) -> str:
     """Return the Docker name of a volume: `NAME.cube-ID`, or `NAME` if `copy_id` is empty."""
+    if copy_id.startswith(ADOPTED):
+        return copy_id.removeprefix(ADOPTED)
     return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from cube.model.derived import once_per_change
 from cube.model.ids import NodeId
+from cube.model.storage.anonymous import ANONYMOUS_NAME
 from cube.model.storage.operations import (
+    ADOPTED,
     OperationKind,
     OperationStep,
     RepositoryCheck,
@@ -41,6 +45,25 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     def copies(self) -> list[VolumeData | SetAsideCopy]:
         """Return the records of the current Docker volumes, then those of the set-aside ones."""
         return [*self.data.values(), *self.set_aside]
+
+    def is_adopted(self, engine_name: str, node_id: NodeId) -> bool:
+        """Return True if the cluster owns this Docker volume on the node although it has no label.
+
+        The name of an anonymous volume is unique, so it counts even after its host has rejoined.
+        """
+        nodes = _adopted(self.data, self.set_aside).get(engine_name, ())
+        return bool(nodes) and (node_id in nodes or bool(ANONYMOUS_NAME.fullmatch(engine_name)))
+
+    def set_aside_with(self, node_id: NodeId, engine_name: str) -> dict[str, SetAsideCopy]:
+        """Return a set-aside copy and those that were set aside in the same instant, by volume."""
+        on_node = [copy for copy in self.set_aside if copy.node_id == node_id]
+        named = [copy for copy in on_node if copy.engine_name == engine_name]
+        together = [copy for one in named for copy in on_node if copy.at_ms == one.at_ms]
+        return {copy.name: copy for copy in (*together, *named)}
+
+    def missing(self, node_id: NodeId, names: Iterable[str]) -> list[str]:
+        """Return those of the volumes whose data has vanished from the node."""
+        return [name for name in names if self.data_of(node_id, name).missing_since_ms]
 
     def operation(self, id_: str) -> VolumeOperation | None:
         return next((operation for operation in self.operations if operation.id == id_), None)
@@ -85,6 +108,17 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
 @once_per_change
 def _standbys_by_volume(standbys: tuple[Standby, ...]) -> dict[tuple[NodeId, str], Standby]:
     return {(one.source, name): one for one in standbys for name in one.names}
+
+
+@once_per_change
+def _adopted(
+    data: dict[str, VolumeData], set_aside: tuple[SetAsideCopy, ...]
+) -> dict[str, set[NodeId]]:
+    nodes: dict[str, set[NodeId]] = {}
+    for copy in Storage(data=data, set_aside=set_aside).copies():
+        if copy.copy_id.startswith(ADOPTED):
+            nodes.setdefault(copy.engine_name, set()).add(copy.node_id)
+    return nodes
 
 
 NO_STORAGE = Storage()

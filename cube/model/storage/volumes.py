@@ -20,6 +20,7 @@ import msgspec
 
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.storage.anonymous import anonymous_target
 from cube.model.storage.filesystems import location_options
 
 
@@ -27,7 +28,8 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A record of the node that holds one of a slot's volumes.
 
     The state machine writes it when it places the slot's first task that mounts the volume.
-    `lost_with` is the node's name if that node has been removed.
+    `lost_with` is the node's name if that node has been removed. `target` is set for an anonymous
+    volume, which no spec names, and is the path at which the slot mounts it (see anonymous.py).
     """
 
     name: str  # the `source` field of the volume's mount
@@ -39,6 +41,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     created_at_ms: int = 0
     lost_with: str = ""
     is_external: bool = False  # the job does not own the volume, so a purge keeps it
+    target: str = ""
 
     @property
     def is_retired(self) -> bool:
@@ -58,7 +61,8 @@ class RelocateVolume(msgspec.Struct, frozen=True, tag="relocate_volume"):
     """A command that moves the record of a lost or retired volume to another node.
 
     The record moves from the node `node_id` to the node `to`. If `to` is empty, the record is
-    deleted, and the next task that mounts the volume gets an empty volume.
+    deleted, and the next task that mounts the volume gets an empty volume. That also works for a
+    volume whose data is missing from its node.
     """
 
     name: str
@@ -166,6 +170,8 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 if plain_path(m.target) == plain_path(before.target) and not m.copy_to
             ]
             after = same_target[0] if same_target else None
+            if after is None and anonymous_target(new, name, before.source):
+                continue
             if _loses_data(before, after, mounts):
                 changes.append(
                     f"{name} has {_storage(before)} at {before.target}, and would have {_storage(after)}"

@@ -157,6 +157,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     # comma-separated networks of the load balancers whose X-Forwarded-* headers sites accept
     ingress_trusted_proxies: str = ""
     volume_standby: str = "off"  # the default time between a volume's copies to another host
+    volume_backups: bool = True  # False if nothing is written to the repository, as after a restore
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

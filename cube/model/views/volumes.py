@@ -93,7 +93,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     differs from `name` after a move or restore.
 
     `standby` is null if the volume has none and needs none. `failover` is the volume's newest
-    failover that has not been acknowledged.
+    failover that has not been acknowledged. `target` is the path of an anonymous volume, and
+    `missing` is true if the data has vanished from the node.
     """
 
     name: str
@@ -113,6 +114,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     engine_name: str = ""
     standby: StandbyView | None = None
     failover: FailoverView | None = None
+    target: str = ""
+    missing: bool = False
 
     @property
     def is_standby_newest(self) -> bool:
@@ -173,9 +176,9 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OperationView(msgspec.Struct, frozen=True, kw_only=True):
-    """A running or recently finished move, backup, restore or failover.
+    """A running or recently finished move, backup, restore, failover, import or undo.
 
-    `kind` is one of those four. `step` is copying, holding (the tasks are stopped for the last pass
+    `kind` is one of those six. `step` is copying, holding (the tasks are stopped for the last pass
     of a move), done or failed. A failover stays at copying until the old tasks' leases have ended.
     `done_bytes` and `total_bytes` describe the current pass.
     They are 0 if unknown, and are always 0 in list responses. `source_removed` is true if the
@@ -196,6 +199,7 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     failure: FailureView | None = None
     done_bytes: int = 0
     total_bytes: int = 0
+    awaits_lock: bool = False  # a backup is waiting for somebody else's lock on the repository
 
     @property
     def is_active(self) -> bool:
@@ -292,3 +296,38 @@ class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
     good_until: str | None
     tasks: tuple[str, ...]
     consequences: tuple[str, ...]
+
+
+class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The predicted effect of an import or an undo.
+
+    `reference` names exactly what was planned. `tasks` lists the tasks that restart on `target`.
+    `consequences` holds the sentences to show before asking, and is empty if no data is replaced.
+    """
+
+    volumes: tuple[str, ...]
+    reference: str
+    target: str
+    tasks: tuple[str, ...]
+    consequences: tuple[str, ...]
+
+
+class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A Docker volume that the cluster did not create, such as one of Docker Compose's.
+
+    An anonymous volume has the `service`, `slot` and path (`target`) of its container. `used_by`
+    names Compose's running containers that mount it. Only a volume that `is_local` can be adopted;
+    the others have a driver or options.
+    """
+
+    name: str
+    service: str = ""
+    slot: int = 0
+    target: str = ""
+    used_by: tuple[str, ...] = ()
+    is_local: bool = True
+
+
+class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):
+    node: str
+    items: tuple[ComposeVolume, ...]

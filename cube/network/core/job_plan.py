@@ -271,11 +271,12 @@ class _JobPartBuilder:
         """Return what `hostname` and `hostname -f` print in the task's container."""
         spec = self._job.spec_of(task.version)
         group = group if spec is None else spec.groups.get(task.group, group)
-        host = hostname_of(task, group, place.name) or task.handle[:SHORT_ID_CHARS]
-        if not host:
-            return ()
+        hosts = [hostname_of(task, group, place.name)]
+        if not group.docker.hostname:  # an older release may have created the container
+            hosts.append(task.handle[:SHORT_ID_CHARS])
         domain = group.docker.domainname
-        return (host.lower(), f"{host}.{domain}".lower()) if domain else (host.lower(),)
+        suffixes = ("", f".{domain}") if domain else ("",)
+        return tuple([f"{host}{suffix}".lower() for host in hosts if host for suffix in suffixes])
 
     def _add_local(
         self, task: Task, address: str, networks: tuple[str, ...], group: GroupSpec

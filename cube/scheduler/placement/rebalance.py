@@ -307,7 +307,9 @@ class _Zones:
 def _is_movable(job: Job, spec: GroupSpec, state: ClusterState) -> bool:
     policy = score.policy_of(spec, state.settings.policy)
     spreads = policy in (PlacementPolicy.EPVM, PlacementPolicy.SPREAD)
-    return spreads and spec.count > 0 and not forbids_overlap(job, spec)
+    records = state.volumes[job.id].values() if job.id in state.volumes else ()
+    keeps_data = any(one.target and job.spec.groups.get(one.group) is spec for one in records)
+    return spreads and spec.count > 0 and not forbids_overlap(job, spec) and not keeps_data
 
 
 def _is_settled(job: Job, spec: GroupSpec, tasks: Sequence[Task]) -> bool:

@@ -70,11 +70,7 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
         view = GroupView(state, now_ms, job, name, by_group.get(name, []))
         avoided = _avoided(view)
         explanations += [
-            msgspec.structs.replace(
-                explanation,
-                reasons=(*explanation.reasons, *avoided),
-                suggestions=(*volumes.rescue_hints(view, explanation), *explanation.suggestions),
-            )
+            msgspec.structs.replace(explanation, reasons=(*explanation.reasons, *avoided))
             for explanation in _explain_group(view, work)
         ]
     explanations.extend(running_tasks.short_of_memory(state, job))
@@ -86,6 +82,7 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
 
 
 def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
+    yield from volumes.missing(view)
     for request in work.requests:
         if request.group == view.name:
             yield empty_slots.unplaced(view, request)

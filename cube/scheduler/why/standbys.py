@@ -28,6 +28,7 @@ _BLOCKERS = {
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
     Blocker.UNACKNOWLEDGED: "an earlier failover is not acknowledged (cube volume ack {name})",
     Blocker.TOO_OLD: "the copy is more than max_loss ({max_loss}) behind",
+    Blocker.SHUT_DOWN: "the host was shut down on purpose, and has writes that the copy lacks",
     Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
     Blocker.TARGET_UNFIT: "the standby's node cannot run the tasks: {detail}",
     Blocker.NODE_UP: "the node is not down",

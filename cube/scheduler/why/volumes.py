@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.volume_standbys import describe_rescue, describe_salvage, watched_set
+from cube.model.diagnostics.missing_data import describe_missing, remedies
+from cube.model.diagnostics.volume_standbys import describe_salvage, watched_set
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.operations import OperationKind, OperationStep, VolumeData, VolumeOperation
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.units import format_duration
+from cube.model.volume_contents import mounted_by
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.why.group import GroupView, task_count
@@ -41,15 +43,27 @@ def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
     return [hint for hint in hints if hint][:HINTS_MAX]
 
 
-def rescue_hints(view: GroupView, explanation: Explanation) -> list[str]:
-    """Suggest the standbys of slots whose tasks cannot start because a Docker volume is missing."""
-    if all(reason.code != "volume_missing" for reason in explanation.reasons):
-        return []
-    hints = []
-    for slot in explanation.slots[:HINTS_MAX]:
-        found = local_volumes(view.state, view.job, view.name, view.group, slot)
-        hints += [describe_rescue(view.state, one.node_id, one.name) for one in found[:1]]
-    return [hint for hint in dict.fromkeys(hints) if hint]
+def missing(view: GroupView) -> Iterator[Explanation]:
+    """Report the group's volumes whose data has vanished, and where else that data is."""
+    state = view.state
+    slots: dict[VolumeData, set[int]] = {}
+    if any(data.missing_since_ms for data in state.storage.data.values()):
+        for task in view.tasks:
+            for name in state.storage.missing(task.node_id, mounted_by(state, task)):
+                slots.setdefault(state.storage.data_of(task.node_id, name), set()).add(task.slot)
+    for data, numbers in slots.items():
+        yield view.make(
+            sorted(numbers),
+            ExplanationKind.WAITING,
+            describe_missing(state, data),
+            reasons=[
+                Reason(
+                    "volume_missing", f"the Docker volume {data.engine_name} was deleted or emptied"
+                )
+            ],
+            hints=remedies(state, data),
+            since_ms=data.missing_since_ms,
+        )
 
 
 def _failover_hints(view: GroupView, volume: Volume) -> list[str]:

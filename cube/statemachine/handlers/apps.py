@@ -301,6 +301,12 @@ def _is_reserved_for(app: str, is_own: dict[str, bool], name: str) -> bool:
     return next(is_own[one] for one in prefixes if one in is_own and has_prefix(one, name))
 
 
+def own_volume(draft: Draft, job: str, volume: str) -> None:
+    """Give a job's anonymous volume to the job's application, if it has one with room for it."""
+    if app := owner_of(draft.apps, NameKind.JOB.of(job)):
+        _ = _own(draft, app, [NameKind.VOLUME.of(volume)], is_assigned=True)
+
+
 def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:
     if not names:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.failovers import leases_of_set, usable_copy
+from cube.model.failovers import lacks_last_copy, leases_of_set, usable_copy
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
     FailureCode,
@@ -48,6 +48,10 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     stopped_by_ms = last_seen_ms + leases.wait_ms if leases.wait_ms else draft.now_ms
     if leases.unleased or request.source not in state.nodes:
         stopped_by_ms = 0  # the records of a removed node's tasks are gone, leased or not
+    copy = usable_copy(state, volume_set)
+    shutdown = state.nodes[request.source].shutdown if request.source in state.nodes else None
+    if shutdown is not None and copy is not None and shutdown.is_complete_copy(copy.at_ms):
+        last_seen_ms, stopped_by_ms = copy.at_ms, shutdown.stopped_by_ms
     if request.is_automatic and not _is_allowed(state, volume_set, last_seen_ms, stopped_by_ms):
         fail(draft, operation, VolumeFailure(FailureCode.NEEDS_CONSENT))
         return Done()
@@ -68,7 +72,8 @@ def _is_allowed(
     )
     if copy is None or not max_loss_ms or not stopped_by_ms:
         return False
-    return last_seen_ms - copy.at_ms <= max_loss_ms
+    is_recent = last_seen_ms - copy.at_ms <= max_loss_ms
+    return is_recent and not lacks_last_copy(state, volume_set.node_id, copy)
 
 
 def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:

@@ -12,7 +12,13 @@ from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
-from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
+from cube.model.restarts import (
+    AWAY_MS_MAX,
+    AnnounceRestart,
+    AnnounceShutdown,
+    Shutdown,
+    ShutdownStep,
+)
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation
@@ -144,6 +150,23 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
                 lose(draft, task, f"node_{body.status}")
     else:
         fail_failovers_from(draft, node)
+    return Done()
+
+
+def announce_shutdown(draft: Draft, body: AnnounceShutdown) -> Outcome:
+    """Record how far the node has come in shutting down, or that it is back."""
+    node = draft.node(body.node_id)
+    if node is None:
+        return _missing(body.node_id)
+    shutdown = None
+    if body.step is ShutdownStep.STOPPING:
+        shutdown = Shutdown(body.tasks)
+    elif body.step is ShutdownStep.STOPPED and node.shutdown is not None:
+        shutdown = Shutdown(node.shutdown.tasks, draft.now_ms)
+    if shutdown == node.shutdown:
+        return Done(changed=False)
+    kind = "restarted" if shutdown is None else "shutdown"
+    draft.put_node(msgspec.structs.replace(node, shutdown=shutdown), kind)
     return Done()
 
 

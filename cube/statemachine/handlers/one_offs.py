@@ -18,6 +18,7 @@ from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task
+from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import runs, stored
 from cube.statemachine.handlers.network import task_number
@@ -72,8 +73,9 @@ def _take_volumes(draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff)
     records = sticky(job, body.group, group, body.slot)
     if is_on_other_node(draft, job, records, body.node_id):
         return Rejected(RejectReason.REFUSED, "the group's volumes are on another node")
+    anonymous = anonymous_volumes(draft.base, job, body.group, group, body.slot)
     for operation in draft.storage.active():
-        for name in volumes_of(group):
+        for name in (*volumes_of(group), *(volume.name for volume in anonymous)):
             if operation.uses(body.node_id, name):
                 kind = operation.request.kind.value
                 return Rejected(

@@ -20,6 +20,7 @@ from cube.model.outcome import (
 from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
 from cube.model.task import HistoryEntry, Task, TaskPort
+from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
 from cube.statemachine.handlers.network import task_number
@@ -140,7 +141,7 @@ class _GroupPlacer:
             self._slots.setdefault(task.slot, []).append(task)
         self._ids = TaskIds(plan.seed)
         self._placed: dict[TaskId, Task] = {}
-        self._is_sticky = False
+        self._is_sticky = self._has_anonymous = False
 
     def run(self, first_ordinal: int) -> tuple[int, list[RefusedPlacement]]:
         placement = self._placement
@@ -148,6 +149,8 @@ class _GroupPlacer:
         group = self._group(job)
         if job is not None and group is not None:
             self._is_sticky = bool(sticky(job, placement.group, group, 0))
+            has_volumes = job.id in self._draft.base.volumes
+            self._has_anonymous = has_volumes and not job.spec.is_everywhere(group)
             self._template = self._template_of(job, group)
         refused: list[RefusedPlacement] = []
         for position, slot in enumerate(placement.slots):
@@ -226,6 +229,10 @@ class _GroupPlacer:
         records = sticky(job, placement.group, group, slot) if self._is_sticky else ()
         if records and is_on_other_node(draft, job, records, node_id):
             return "volume"
+        if self._has_anonymous:
+            kept = anonymous_volumes(draft.base, job, placement.group, group, slot)
+            if any(replaced or volume.node_id != node_id for volume in kept):
+                return "volume"
         ports: tuple[TaskPort, ...] | None = ()
         if group.ports or placement.ports:
             hosts = placement.ports[position] if placement.ports else ()

@@ -111,15 +111,30 @@ def _refusal_without_source(draft: Draft, source: NodeId) -> Rejected | None:
 def _end(draft: Draft, standby: Standby) -> Outcome:
     if rejection := _refusal_without_source(draft, standby.source):
         return rejection
+    _remove(draft, standby, keeps_copy=bool(draft.storage.missing(standby.source, standby.names)))
+    return Done()
+
+
+def set_copy_aside(draft: Draft, node_id: NodeId, name: str) -> None:
+    """End the volume's standby, but keep its last good copy. The node then asks for a new one."""
+    if standby := draft.storage.standby_of(node_id, name):
+        _remove(draft, standby, keeps_copy=True)
+
+
+def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
+    if keeps_copy and standby.copy is not None:
+        _set_aside(draft, standby.copy, ())
     _store(draft, [one for one in draft.storage.standbys if one is not standby])
     _announce(draft, standby, "ended")
-    return Done()
 
 
 def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome:
     if rejection := _round_refusal(draft, standby, body):
         return rejection
     after = msgspec.structs.replace(standby, round=body.round)
+    if body.copy is not None and (missing := draft.storage.missing(standby.source, standby.names)):
+        failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
+        body = msgspec.structs.replace(body, copy=None, failure=failure)
     if body.failure is not None:
         failure = VolumeFailure(body.failure.code, body.failure.detail[:DETAIL_CHARS_MAX])
         after = msgspec.structs.replace(after, failure=failure, failures=standby.failures + 1)
@@ -191,7 +206,7 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
     """Remove from the standbys the volumes that were replaced or removed, and the removed nodes.
 
     `recorded` holds the node and name of every Volume record. If a volume is replaced while its
-    node is not ready, the last good copy may be its newest data, and is therefore set aside.
+    node is not ready or lacks the data, the last good copy may be its newest, so it is set aside.
     """
     storage = draft.storage
     standbys = []
@@ -202,7 +217,8 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
             if (standby.source, name) in recorded
             and storage.data_of(standby.source, name).copy_id == copy_id
         }
-        if not _is_ready(draft, standby.source):
+        was_missing = draft.base.storage.missing(standby.source, standby.names)
+        if was_missing or not _is_ready(draft, standby.source):
             for copy in filter(None, (standby.copy, _salvage(draft, standby))):
                 _set_aside(draft, copy, unchanged)
         if kept := _on_remaining_nodes(draft, _narrowed(standby, unchanged)):

@@ -94,7 +94,7 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
         if (data.node_id, data.name) in recorded
         or (data.must_exist and draft.node(data.node_id) is not None)
     }
-    hidden = {(copy.node_id, copy.name) for copy in aside if not copy.copy_id}
+    hidden = {(copy.node_id, copy.name) for copy in aside if copy.engine_name == copy.name}
     series = {(data.series, data.name) for data in in_use.values()}
     mounted = everywhere_claims(draft.base)
 

@@ -8,10 +8,12 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
+from cube.model.diagnostics.volume_backups import READ_ONLY
 from cube.model.diagnostics.volume_standbys import describe_loss
-from cube.model.failovers import failover_obstacle, is_gone, usable_copy
+from cube.model.failovers import failover_obstacle, is_out_of_reach, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
+from cube.model.levels import SINCE
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -30,6 +32,7 @@ from cube.model.storage.operations import (
     UNASSIGNED_MAX,
     AdvanceVolumeOperation,
     BackupRecord,
+    Contents,
     FailureCode,
     ForgetVolumeCopy,
     OperationKind,
@@ -47,9 +50,11 @@ from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
     VolumeSet,
     active_backups,
+    is_tied_to_node,
     jobs_of_set,
     owners_of_set,
     set_of,
+    set_or_alone,
     tasks_of_set,
 )
 from cube.statemachine.actors import announce
@@ -72,6 +77,8 @@ _STOP_REASONS = {
     OperationKind.MOVE: StopReason.VOLUME_MOVED,
     OperationKind.RESTORE: StopReason.VOLUME_RESTORED,
     OperationKind.FAILOVER: StopReason.VOLUME_FAILED_OVER,
+    OperationKind.IMPORT: StopReason.VOLUME_RESTORED,
+    OperationKind.UNDO: StopReason.VOLUME_RESTORED,
 }
 
 
@@ -124,7 +131,8 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         return Rejected(
             RejectReason.LIMIT, f"{ACTIVE_OPERATIONS_MAX} volume operations are running"
         )
-    if request.as_name and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
+    is_new = request.as_name or (request.kind is OperationKind.IMPORT and not volume_set.records)
+    if is_new and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
     if request.kind is OperationKind.FAILOVER and (
         problem := failover_obstacle(state, request, volume_set)
@@ -139,6 +147,12 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
 
 def _set_of_request(state: ClusterState, request: StartVolumeOperation) -> VolumeSet | None:
     """Return the volume set that the operation reads. Set-aside data is a set without tasks."""
+    if request.kind is OperationKind.UNDO:
+        copies = state.storage.set_aside_with(request.target, request.set_aside)
+        if not copies.keys() >= set(request.names):
+            return None
+    if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
+        return set_or_alone(state, request.source, request.names[0])
     if not request.set_aside:
         return set_of(state, request.source, request.names[0])
     known = ((one.node_id, one.name, one.engine_name) for one in state.storage.set_aside)
@@ -179,19 +193,19 @@ def _malformed(request: StartVolumeOperation) -> str:
         return "a volume is named twice"
     is_restore = request.kind is OperationKind.RESTORE
     is_local = request.as_name and request.source == request.target and not request.snapshot
-    if request.set_aside and not is_local:
+    opens_set_aside = request.set_aside and request.kind is not OperationKind.UNDO
+    if opens_set_aside and not is_local:
         return "data that was set aside can be restored only under a new name on its own node"
-    if is_restore != bool(request.snapshot or request.set_aside) or (
+    if is_restore != bool(request.snapshot or opens_set_aside) or (
         request.as_name and not is_restore
     ):
         return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
     if request.as_name and len(request.names) > 1:
         return "only one volume can be restored under a new name"
-    if request.as_name and (
-        not _NAME.fullmatch(request.as_name) or COPY_SEPARATOR in request.as_name
-    ):
+    new_name = request.names[0] if request.kind is OperationKind.IMPORT else request.as_name
+    if new_name and (not _NAME.fullmatch(new_name) or COPY_SEPARATOR in new_name):
         return "a volume's name has 2 to 128 letters, digits, dots, dashes and underscores"
-    if request.as_name.startswith(STAGING_PREFIX):
+    if new_name.startswith(STAGING_PREFIX):
         return f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
     if request.is_automatic and request.kind is not OperationKind.FAILOVER:
         return "only a failover is automatic"
@@ -208,13 +222,14 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     used = [*(one.copy_id for one in copies), *(one.id for one in state.storage.failovers)]
     if state.storage.operation(request.id) or request.id in used:
         return f"operation {request.id} already exists"
-    wanted = [(request.source, name) for name in request.names if not request.set_aside]
+    wanted = [(request.source, name) for name in request.names if not request.reads_only_set_aside]
     wanted += [(request.target, name) for name in written_names(request)]
     displaced = displaced_backups(state, request)
     for other in state.storage.active():
         for node_id, name in wanted:
             if other.uses(node_id, name) and other not in displaced:
-                return f"a {other.request.kind.value} of volume {name} is in progress"
+                kind = other.request.kind.value
+                return f"{'an' if kind[0] in 'iu' else 'a'} {kind} of volume {name} is in progress"
     return ""
 
 
@@ -234,8 +249,13 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
                 return f"its tasks also use the host directory {name}, which cannot move"
     if not _matches(request, volume_set):
         return f"the volumes {', '.join(volume_set.named_volumes)} must be handled together"
+    missing = state.storage.missing(request.source, request.names)
+    if missing and request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
+        return f"the data of volume {missing[0]} is missing; `cube status` says what to do"
     if request.kind is OperationKind.BACKUP:
-        return ""
+        return READ_ONLY if state.settings.volumes.is_read_only else ""
+    if _relocates(request) and is_tied_to_node(state, volume_set):
+        return f"a group that runs on every node mounts volume {request.names[0]}"
     # A drain waits for one-offs by itself, and would take a refusal as final.
     for task in () if request.as_name or request.for_drain else tasks_of_set(state, volume_set):
         if task.one_off and not task.ended:
@@ -360,14 +380,14 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
 def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
     """Return a failure if the cluster has changed so that the operation cannot finish."""
     is_failover = request.kind is OperationKind.FAILOVER
-    if is_failover and not is_gone(state, request.source):
+    if is_failover and not is_out_of_reach(state, request.source, request.names):
         return VolumeFailure(FailureCode.NODE_RETURNED, state.name_of_node(request.source))
     written = written_names(request)
     if name := _taken_name(state, request) or _mounted_everywhere(state, written):
         return VolumeFailure(FailureCode.NAME_TAKEN, name)
     if request.as_name:
         return None
-    volume_set = set_of(state, request.source, request.names[0])
+    volume_set = _set_of_request(state, request)
     if volume_set is None or not _matches(request, volume_set):
         return VolumeFailure(FailureCode.JOB_CHANGED)
     if is_failover and usable_copy(state, volume_set) is None:
@@ -403,7 +423,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         new = VolumeData(node_id=request.target, name=request.as_name, series=series)
         put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
         return
-    volume_set = set_of(draft.base, request.source, request.names[0])
+    volume_set = _set_of_request(draft.base, request)
     assert volume_set is not None, "checked by late_failure"
     copy_id = request.id
     if request.kind is OperationKind.FAILOVER:
@@ -411,17 +431,26 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
         assert copy is not None, "checked by late_failure"
         copy_id = copy.copy_id
         _record_failover(draft, operation, copy.at_ms)
+    earlier = draft.storage.set_aside_with(request.target, request.set_aside)
     for name in request.names:
-        _replace_copy(draft, request, name, copy_id)
+        if name in earlier:
+            copy_id = earlier[name].copy_id
+            others = tuple(one for one in draft.storage.set_aside if one is not earlier[name])
+            draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
+        _replace_copy(draft, request, name, copy_id, is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
-    reason = _STOP_REASONS[request.kind]
+    replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
+
+
+def replace_tasks(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
+    """Stop the set's tasks, so that the scheduler starts new ones with the current copies."""
     for task in tasks_of_set(draft.base, volume_set):
         # A lost task would otherwise resume when its node returns.
         if not task.ended or task.state is TaskState.LOST:
             set_desired(draft, task, Desired.STOP, reason)
-    if request.kind is not OperationKind.MOVE:
-        _revive_slots(draft, volume_set, reason)
+    if reason is not StopReason.VOLUME_MOVED:
+        revive_slots(draft, volume_set, reason)
     for job in jobs_of_set(draft.base, volume_set):
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
         for changed in filter(None, (job, *runs)):  # the event also wakes the scheduler
@@ -448,7 +477,7 @@ def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: in
     draft.storage = msgspec.structs.replace(draft.storage, failovers=failovers)
 
 
-def _revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
+def revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
     """Make the scheduler immediately replace the ended task in each of the set's service slots.
 
     The task may have failed because of bad data, which has now been replaced.
@@ -465,22 +494,30 @@ def _revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> No
             draft.put_task(stopped, "desired")
 
 
-def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str, copy_id: str) -> None:
+def _replace_copy(
+    draft: Draft, request: StartVolumeOperation, name: str, copy_id: str, *, is_mounted: bool
+) -> None:
     old = draft.storage.data_of(request.source, name)
-    if request.kind is OperationKind.RESTORE:
+    if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
         keep_moved_copies(draft, name)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
         put_placeholder(draft, request.source, name, request.id)
-    put_data(
-        draft,
-        msgspec.structs.replace(old, node_id=request.target, copy_id=copy_id, must_exist=True),
-    )
+    new = msgspec.structs.replace(old, node_id=request.target, copy_id=copy_id, must_exist=True)
+    if request.kind is not OperationKind.MOVE:
+        new = msgspec.structs.replace(new, contents=Contents.ABSENT, missing_since_ms=0)
+    if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
+        new = msgspec.structs.replace(new, backup=None)  # it is of other data, so a new one is due
+    if not is_mounted and not old.must_exist:  # an import has created the volume
+        put_data(draft, msgspec.structs.replace(new, series=f"{request.target}.{request.id}"))
+        return
+    put_data(draft, new)
     aside = SetAsideCopy(
         node_id=request.source,
         name=name,
         copy_id=old.copy_id,
         replaced_by=request.kind,
+        series=old.series if draft.level >= SINCE["SetAsideCopy.series"] else "",
         at_ms=draft.now_ms,
     )
     set_aside(draft, aside)

@@ -17,6 +17,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.anonymous import anonymous_target, keeps_volume_at
 from cube.model.storage.operations import data_key
 from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
@@ -77,6 +78,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     another group. A record is retired if none of the job's retained versions or runs uses it.
     """
     _inherit(draft, job)
+    _inherit_anonymous(draft, job)
     mark_external(draft, job)
     runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
     specs = [
@@ -94,6 +96,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
             volume
             for volume in draft.volumes_under(job.id)
             if (volume.group, volume.name) not in used
+            and not any(_mounts_anonymous(spec, volume) for spec in specs)
         ],
     )
 
@@ -137,9 +140,29 @@ def _inherit(draft: Draft, job: Job) -> None:
             draft.drop_volume(record)
 
 
+def _mounts_anonymous(spec: JobSpec, record: Volume) -> bool:
+    group = spec.groups.get(record.group)
+    return bool(record.target) and group is not None and keeps_volume_at(group, record.target)
+
+
+def _inherit_anonymous(draft: Draft, job: Job) -> None:
+    """Give each slot the anonymous volumes that it had before, under this job or its namesake."""
+    own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
+    taken = {(record.group, record.slot, record.target) for record in own}
+    for record in (*own, *retired):
+        target = record.target or anonymous_target(job.spec, record.group, record.name)
+        place = record.group, record.slot, target
+        inherited = msgspec.structs.replace(record, job_id=job.id, target=target)
+        if place not in taken and _mounts_anonymous(job.spec, inherited):
+            taken.add(place)
+            draft.drop_volume(record)
+            draft.put_volume(inherited)
+
+
 def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) -> None:
     if draft.volume(job.id, group, slot, volume.name) is None:
-        draft.put_volume(msgspec.structs.replace(volume, job_id=job.id, group=group, slot=slot))
+        copy = msgspec.structs.replace(volume, job_id=job.id, group=group, slot=slot, target="")
+        draft.put_volume(copy)
 
 
 def retire(draft: Draft, volumes: Iterable[Volume]) -> None:

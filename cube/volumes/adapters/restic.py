@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
@@ -59,6 +60,8 @@ _HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs th
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
 NO_ACCESS = Tool(argv=())
+
+_log = logging.getLogger(__name__)
 
 Claim = Callable[[], Awaitable[bool]]
 
@@ -187,7 +190,9 @@ class Restic:
         def on_line(line: bytes) -> None:
             nonlocal last, snapshot
             message = output.parse_message(line)
-            if message is not None and message.message_type == "summary":
+            if output.is_locked(output.plain_text(line)):
+                on_progress(CopyProgress(awaits_lock=True))
+            elif message is not None and message.message_type == "summary":
                 snapshot = message.snapshot_id
             elif message is not None and message.message_type == "status" and message != last:
                 last = message
@@ -299,6 +304,8 @@ class Restic:
             except _ResticFailed as error:
                 if not error.is_locked or asyncio.get_running_loop().time() > deadline_s:
                     raise
+            if not pause_s:
+                _log.warning("repository_locked command=%s", arguments[0])
             await asyncio.sleep(pause_s)
             pause_s = LOCK_POLL_S
             unlock = self._tool(("unlock",), NO_ACCESS, RUN)

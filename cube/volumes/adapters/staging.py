@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from cube.asyncutil.turns import Turns
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId, TaskId
@@ -24,6 +25,8 @@ from cube.volumes.core.standby_rounds import thawed_ms_min
 
 log = logging.getLogger(__name__)
 
+COPIES_MAX = 8
+TURN_S = 30.0
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 2.0  # lets a task that is starting or stopping settle
 
@@ -148,7 +151,8 @@ class EngineStaging:
         self._shared = _Shared(freezer, clock)
         self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
-        self._turn = asyncio.Lock()  # backups wait for each other rather than compete for space
+        # Copies wait for each other rather than compete for space, but not for a slow one.
+        self._turns = Turns(recent_max=1, total_max=COPIES_MAX, owner_max=COPIES_MAX, turn_s=TURN_S)
 
     async def recover(self) -> None:
         await self._shared.freezer.thaw_leftovers()
@@ -161,7 +165,7 @@ class EngineStaging:
         self, volumes: Mapping[str, str], tasks: Sequence[TaskId], pause_max_ms: int
     ) -> AsyncIterator[StagedCopy]:
         async with self._temporary(volumes) as (notes, copies):
-            async with self._turn, self._stage(volumes, notes, copies) as stage:
+            async with self._turns.take(""), self._stage(volumes, notes, copies) as stage:
                 await stage.measure()
                 await stage.copy_live()
                 at_ms, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms)

@@ -8,7 +8,7 @@ from functools import partial
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER, IsAdopted
 from cube.drivers.docker.storage.volumes import delete_volume
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
@@ -27,7 +27,8 @@ _TWO_NUMBERS = re.compile(rb"(\d+)\D+(\d+)\D*")
 class EngineVolumeDisk:
     """The implementation of cube.ports.volumes.VolumeDisk for a Docker Engine."""
 
-    def __init__(self, toolbox: Toolbox) -> None:
+    def __init__(self, toolbox: Toolbox, is_adopted: IsAdopted = lambda _: False) -> None:
+        self._is_adopted = is_adopted
         self._toolbox = toolbox
 
     async def names(self) -> list[str]:
@@ -84,9 +85,9 @@ class EngineVolumeDisk:
     def _remove(self, name: str, client: Client) -> None:
         try:
             labels = client.inspect_volume(name).get("Labels") or {}
-            if labels.get(LABEL_CLUSTER) != self._toolbox.cluster_id:
+            if labels.get(LABEL_CLUSTER) != self._toolbox.cluster_id and not self._is_adopted(name):
                 raise VolumeFailed(FailureCode.NAME_TAKEN, name)
-            delete_volume(client, name)
+            delete_volume(client, name, self._is_adopted)
         except docker.errors.NotFound:
             return
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -15,7 +15,8 @@ MINUTE_MS = 60_000
 NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
 RETRY_MS_MIN = MINUTE_MS  # doubles with each further failure
 RETRY_MS_MAX = 60 * MINUTE_MS
-BEFORE_TURN_MS = MINUTE_MS
+TURN_MS = 30_000
+NODE_BACKUPS_MAX = 8  # with this many running, a node starts no scheduled backup
 CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
 CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
 
@@ -38,20 +39,18 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     return max(due_ms, failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, RETRY_MS_MAX))
 
 
-def next_backup(
-    state: ClusterState, node_id: NodeId, now_ms: int, preparing: Container[str] = ()
-) -> VolumeSet | None:
+def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
     """Return the node's most overdue volume set, or None if no backup can start now.
 
-    A node normally runs one backup at a time. `preparing` holds the ids of the backups that are
-    running a `before` command. The job controls how long that command takes, so after
-    BEFORE_TURN_MS such a backup blocks only the volume sets of the same application or job.
+    A node normally runs one backup at a time. A job controls how long its backup takes, so after
+    TURN_MS a backup blocks only the volume sets of the same application or job.
     """
-    if not state.settings.volumes.repository:
+    running = active_backups(state, node_id)
+    if not state.settings.volumes.makes_backups or len(running) >= NODE_BACKUPS_MAX:
         return None
     busy_owners: set[str] = set()
-    for backup, volume_set in active_backups(state, node_id):
-        if backup.id not in preparing or now_ms < backup.started_at_ms + BEFORE_TURN_MS:
+    for backup, volume_set in running:
+        if now_ms < backup.started_at_ms + TURN_MS:
             return None
         busy_owners |= owners_of_set(state, volume_set)
     active = state.storage.active()
@@ -60,6 +59,7 @@ def next_backup(
         for volume_set in sets_on(state, node_id)
         if (at_ms := due_at_ms(state, volume_set)) is not None
         and at_ms <= now_ms
+        and not state.storage.missing(node_id, volume_set.names)
         and busy_owners.isdisjoint(owners_of_set(state, volume_set))
         and not any(one.uses(node_id, name) for one in active for name in volume_set.names)
     ]
@@ -83,7 +83,7 @@ def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
         and (node := state.nodes.get(data.node_id)) is not None
         and node.status is NodeStatus.READY
     ]
-    return bool(state.settings.volumes.repository) and node_id == min(able, default=None)
+    return state.settings.volumes.makes_backups and node_id == min(able, default=None)
 
 
 def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:

@@ -39,7 +39,7 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
         Leftover(engine_name(name, operation.id), operation.id)
         for operation in state.storage.operations
         if operation.step is OperationStep.FAILED and operation.request.target == node_id
-        if operation.request.kind is not OperationKind.FAILOVER  # it creates nothing
+        if operation.request.kind not in (OperationKind.FAILOVER, OperationKind.UNDO)
         for name in written_names(operation.request)
         if state.storage.data_of(node_id, name).copy_id != operation.id
     ]
@@ -62,10 +62,14 @@ def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:
     """Return True if the set-aside data is in use again, or may be all that remains of the volume."""
     if state.storage.data_of(copy.node_id, copy.name).copy_id == copy.copy_id:
         return True
+    if any(one.uses(copy.node_id, copy.name) for one in state.storage.active()):
+        return True
     own = state.nodes.get(copy.node_id)
     for record in records_named(state, copy.name):
         node = state.nodes.get(record.node_id)
         if own is None or node is None or node.status is not NodeStatus.READY:
+            return True
+        if state.storage.missing(node.id, [copy.name]):
             return True
         may_share_engine = node.facts.advertise == own.facts.advertise
         if may_share_engine and state.storage.data_of(node.id, copy.name).copy_id == copy.copy_id:

@@ -31,7 +31,7 @@ def access_failure(
     `allows_foreign` is True if the node lets jobs mount volumes that the cluster did not create.
     """
     is_own = cluster_label == state.cluster_id
-    if not (is_own or allows_foreign):
+    if not (is_own or allows_foreign or state.storage.is_adopted(engine_name, node_id)):
         return VolumeFailure(FailureCode.FOREIGN, engine_name)
     records = [
         record
@@ -56,6 +56,8 @@ def _is_copy_of(state: ClusterState, record: Volume, node_id: NodeId, name: str)
 
 def _required_app(state: ClusterState, record: Volume) -> str:
     """Return the application for which the volume must have been created, or "" if any will do."""
+    if record.target:
+        return ""  # the job's own task created it
     name = NameKind.VOLUME.of(record.name)
     owner = owner_of(state.apps, name)
     if owner and name in state.apps[owner].claimed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState
+from cube.model.failovers import lacks_last_copy
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
@@ -48,6 +49,21 @@ def copied_set(state: ClusterState, standby: Standby) -> VolumeSet | None:
         return None
     has_job = any(not job.deleted for job in jobs_of_set(state, volume_set))
     return volume_set if has_job and options_of_set(state, volume_set).standby_ms else None
+
+
+def is_last_round_due(state: ClusterState, standby: Standby) -> bool:
+    """Return True if the source's host is delaying its shutdown for one more round."""
+    source = state.nodes.get(standby.source)
+    if source is None or source.shutdown is None or not source.shutdown.stopped_by_ms:
+        return False
+    return standby.failure is None and lacks_last_copy(state, source.id, standby.copy)
+
+
+def must_have_files(state: ClusterState, standby: Standby) -> bool:
+    """Return True if an empty copy would mean that the source has lost its data."""
+    volumes = (state.storage.data_of(standby.source, name) for name in standby.names)
+    had_files = standby.copy is not None and standby.copy.size_bytes > 0
+    return had_files and not any(data.may_be_empty for data in volumes)
 
 
 def awaits_image_check(state: ClusterState, task: Task) -> bool:

@@ -14,7 +14,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import Standby
-from cube.model.storage.volumes import volumes_of
+from cube.model.volume_contents import mounted_by
 from cube.ports.volumes import VolumeUsage
 from cube.volumes.core.standby_rounds import may_run
 
@@ -94,10 +94,10 @@ def served_standby(state: ClusterState, id_: str, source: NodeId, caller: NodeId
 
 def stop_limit_ms(state: ClusterState, request: StartVolumeOperation) -> int:
     """Return how long the tasks that mount a move's volumes may take to stop."""
-    groups = (state.group_of(task) for task in state.tasks_of_node(request.source))
     limits = [
         group.shutdown_delay_ms + group.stop_timeout_ms
-        for group in groups
-        if group is not None and not set(request.names).isdisjoint(volumes_of(group))
+        for task in state.tasks_of_node(request.source)
+        if (group := state.group_of(task)) is not None
+        and not set(request.names).isdisjoint(mounted_by(state, task))
     ]
     return max(limits, default=0) + STOP_MARGIN_MS

@@ -55,6 +55,9 @@ printf %s "$remote_shell" >/tmp/remote-shell
 # A write in place would also change a former hard link that is now a separate file at the source.
 linked=$(find /volumes -type f -links +1 -print -quit)
 [ -n "$linked" ] || set -- --inplace "$@"
+# Databases change pages of 8 KiB. The checksums of a huge file's pages would not fit into memory.
+huge=$(find /volumes -type f -size +32G -print -quit)
+[ -n "$huge" ] || set -- --block-size=8192 "$@"
 code=0
 rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" /volumes/ 3<&0 4>&1 >&2 || code=$?
 [ -z "$flushes" ] || sync -f /volumes/*

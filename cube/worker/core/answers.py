@@ -116,6 +116,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
     """Update the task from the driver's observation of its running attempt."""
     if observation.state is RunState.RUNNING:
+        local.had_partner = observation.partner
         local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
             view = local.view

@@ -3,6 +3,7 @@
 A hold ends the running attempt without counting it as a failure, and delays the next attempt. If
 the move succeeds, a single log entry both lifts the hold and stops the tasks, so they never start
 again. If the move fails, the hold is lifted and the tasks resume. See cube/volumes/DESIGN.md.
+A host that shuts down holds its tasks in the same way (cube.volumes.shutdown).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cube.model.storage.volumes import volumes_of
 from cube.worker.core.local_task import Cause, LocalTask, Phase
 from cube.worker.core.step import StepContext
 
-HOLD = Cause(VOLUME_HELD, "stopped for a move of its volumes")
+HOLD = Cause(VOLUME_HELD, "stopped while its volumes are copied")
 
 
 def is_on_hold(local: LocalTask, step: StepContext) -> bool:
@@ -30,4 +31,4 @@ def may_use(local: LocalTask, names: Collection[str]) -> bool:
 
 
 def _mounts(local: LocalTask, names: Collection[str]) -> bool:
-    return any(name in names for name in volumes_of(local.group))
+    return any(name in names for name in (local.id, *volumes_of(local.group), *local.copies))

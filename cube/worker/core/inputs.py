@@ -21,7 +21,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     job_type: JobType
     uses: dict[str, int] = {}
     digest: str = ""  # image digest of the job version; empty until a node reports one
-    copies: dict[str, LaunchCopy] = {}  # the volumes whose name in the engine is different
+    copies: dict[str, LaunchCopy] = {}  # see cube.model.volume_contents.launch_copies
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +29,8 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
 
     `leader_now_ms` is the cluster time in that state. If `complete` is False, this node's replica
     may be far behind, and the worker must not act on the assignments. `holds` maps the id of
-    each move that keeps tasks stopped on this node to the names of its volumes.
+    each move that keeps tasks stopped on this node to the names of its volumes. The hold for
+    the host's shutdown also lists ids of tasks.
     """
 
     tasks: tuple[AssignedTask, ...]

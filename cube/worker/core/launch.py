@@ -9,7 +9,7 @@ import msgspec
 
 from cube.jobfile.stored import DIRECTORY, VARIABLE
 from cube.model.ids import ClusterId, NodeId
-from cube.model.job import DockerOptions, DriverName, GroupSpec, MountType, SecretRef
+from cube.model.job import DockerOptions, DriverName, GroupSpec, MountSpec, MountType, SecretRef
 from cube.model.launch import (
     Launch,
     LaunchCopy,
@@ -106,11 +106,23 @@ def build_launch(
         ports=ports,
         network=launch_network(task, group),
         partner=partner,
-        mounts=tuple(mount for mount in group.mounts if mount.type not in KIND_OF_MOUNT),
+        mounts=_mounts(group, copies),
         volume_copies=dict(copies),
         docker=_docker(group, hostname_of(task, group, node.name)),
         ulimits=group.ulimits,
         disk_bytes=group.resources.disk_bytes,
+    )
+
+
+def _mounts(group: GroupSpec, copies: Mapping[str, LaunchCopy]) -> tuple[MountSpec, ...]:
+    """Return the group's mounts other than files, followed by the slot's anonymous volumes."""
+    return (
+        *(mount for mount in group.mounts if mount.type not in KIND_OF_MOUNT),
+        *(
+            MountSpec(MountType.VOLUME, one.target, name)
+            for name, one in copies.items()
+            if one.target
+        ),
     )
 
 
@@ -122,7 +134,11 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
     enforce these restrictions.
     """
     app = owner_of(apps, NameKind.JOB.of(launch.job))
-    volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
+    volumes = [
+        mount.source
+        for mount in launch.mounts
+        if mount.type is MountType.VOLUME and not launch.copy_of(mount.source).target
+    ]
     claims = {
         volume: owner
         for volume in volumes

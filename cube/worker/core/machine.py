@@ -380,7 +380,9 @@ class Worker:
             self._handle_held(local)
         if local.group.partner:
             self._followers[task_id] = None
-            local.partner = self._partner_of(local)
+            before, local.partner = local.partner, self._partner_of(local)
+            # A restarted partner keeps its container, so only the driver can tell its networks apart.
+            local.is_hinted |= local.may_run and local.partner not in ("", before)
         advance(local, self._context)
         for follower in map(self._tasks.__getitem__, self._followers):
             if is_partner(local, follower) and follower.partner != self._partner_of(follower):

@@ -1,7 +1,7 @@
 """Support for tasks that share the network of another task in the same job (GroupSpec.partner).
 
 Such a task starts once its partner is running on the same node, and joins the network of the
-partner's container. If the partner gets a new container, the task loses its network and is
+partner's container. If the partner starts again, the task loses its network and is
 restarted. This does not count as a failure.
 """
 

@@ -82,6 +82,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     volume_repository: str | None = None
     volume_bandwidth: str | int | None = None
     volume_password_saved: bool | None = None
+    volume_backups: bool | None = None
     volume_standby: Duration | None = None
 
 
@@ -243,6 +244,8 @@ def _volumes(
         if 0 < rate < BANDWIDTH_BYTES_PER_S_MIN:
             raise invalid("volume_bandwidth", "must be at least 1KiB per second, or 0 for no limit")
         changed = msgspec.structs.replace(changed, bandwidth_bytes_per_s=rate)
+    if body.volume_backups is not None:
+        changed = msgspec.structs.replace(changed, is_read_only=not body.volume_backups)
     if body.volume_password_saved is not None:
         is_unsaved = not body.volume_password_saved
         changed = msgspec.structs.replace(changed, is_password_unsaved=is_unsaved)
@@ -299,4 +302,5 @@ def _view(state: ClusterState) -> SettingsView:
         not settings.volumes.is_password_unsaved,
         ",".join(settings.ingress.trusted_proxies),
         exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
+        not settings.volumes.is_read_only,
     )

@@ -31,6 +31,7 @@ from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
 from cube.model.units import parse_duration_ms
 from cube.model.views.dry_runs import (
@@ -42,6 +43,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
+from cube.model.volume_claims import all_volumes
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose")
@@ -83,7 +85,12 @@ def _losses(call: Call, spec: JobSpec) -> tuple[str, ...]:
     if job is None:
         return ()
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
-    return tuple(losses(view, job.spec, spec, origin if "origin" in call.query else ""))
+    records = (one for one in all_volumes(call.state) if one.job_id == job.id)
+    anonymous = [(one.group, one.target, one.name) for one in records if one.target]
+    return (
+        *losses(view, job.spec, spec, origin if "origin" in call.query else ""),
+        *abandoned_data(job.spec, spec, anonymous),
+    )
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:

@@ -10,13 +10,12 @@ from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
 from cube.api.render_volumes import failover_view, whole_second
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.missing_data import remedies
 from cube.model.diagnostics.volume_standbys import (
-    describe_rescue,
     describe_salvage,
-    lacks_data,
     present_home,
 )
-from cube.model.failovers import is_gone, leases_of_set, usable_copy
+from cube.model.failovers import is_gone, is_out_of_reach, leases_of_set, usable_copy
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_time, listed
@@ -33,7 +32,7 @@ async def plan_failover(call: Call) -> Reply[FailoverPlan]:
 async def fail_over_volume(call: Call) -> Reply[OperationView]:
     """Start a failover to a volume's standby, which gives up the writes made after its last copy.
 
-    The volume's node must be down or removed. Its data is set aside, not deleted.
+    The volume's node must be down or removed, or have lost the data. What it has is set aside, not deleted.
     """
     data = await read_empty_body(call)
 
@@ -75,22 +74,18 @@ def _copy_to_use(
     """Return the copy to fail over to. Raise Problem if there is none, or no need for it."""
     home = node_name(state, data.node_id, data.name)
     standby = state.storage.standby_of(data.node_id, data.name)
-    if not is_gone(state, data.node_id):
+    if not is_out_of_reach(state, data.node_id, volume_set.names):
         node = state.nodes[data.node_id]
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
         detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
         if not node.accepts_tasks:
             hint += f"\ncube node show {home}    (a failover is possible once it is down)"
-        rescue = describe_rescue(state, data.node_id, data.name)
-        if rescue and lacks_data(standby):
-            detail = f"its data is missing, but its node {home} is {node.status.value}, not down"
-            hint = rescue
-        elif rescue:
-            hint += f"\nif {home} has lost the data: {rescue}"
         raise Problem("refused", detail, hint=hint)
     other = f"bring {home} back    (loses nothing)"
-    if state.settings.volumes.repository:
+    if not is_gone(state, data.node_id):
+        other = "\n".join(remedies(state, data))
+    elif state.settings.volumes.repository:
         other += f"\ncube volume restore {reference}    (uses a backup)"
     if standby is None:
         raise Problem("refused", "it has no standby", hint=other)
@@ -112,7 +107,8 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     home, target = node_name(state, volume_set.node_id, name), state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
     if volume_set.node_id in state.nodes:
-        lines.append(f"if you wait and {home} comes back, nothing is lost")
+        if not state.storage.missing(volume_set.node_id, volume_set.names):
+            lines.append(f"if you wait and {home} comes back, nothing is lost")
         lines.append(f"the data on {home} is set aside, not deleted")
     backup = state.storage.data_of(volume_set.node_id, name).backup
     if backup is not None and backup.at_ms > copy.at_ms:

@@ -13,8 +13,8 @@ from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.ids import NodeId
 from cube.model.storage.operations import SetAsideCopy, VolumeData, engine_name
 from cube.model.storage.repository import ADDRESS_EXAMPLE
-from cube.model.volume_claims import all_volumes, node_name, records_named
-from cube.model.volume_sets import VolumeSet, set_of
+from cube.model.volume_claims import all_volumes, node_name, records_named, unassigned_copies
+from cube.model.volume_sets import VolumeSet, set_of, set_or_alone
 from cube.ports.volumes import VolumeSnapshot
 
 
@@ -50,6 +50,18 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     volume_set = set_of(state, node_id, name)
     assert volume_set is not None, "every record belongs to a set"
     return state.storage.data_of(node_id, name), volume_set
+
+
+def find_any_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
+    """Like find_volume, but also find a volume that no job has mounted yet."""
+    name, _, node = reference.partition("@")
+    nodes = [data.node_id for data in unassigned_copies(state) if data.name == name]
+    places = {one: state.name_of_node(one) for one in nodes}
+    is_meant = node in (*places, *places.values()) or not records_named(state, name)
+    if not places or not is_meant:
+        return find_volume(state, reference)
+    node_id = choose_node(name, node, places)
+    return state.storage.data_of(node_id, name), set_or_alone(state, node_id, name)
 
 
 def _refuse_standby_copy(state: ClusterState, name: str) -> None:
@@ -101,7 +113,7 @@ def find_set_aside(state: ClusterState, reference: str, node: str) -> SetAsideCo
     ]
     if copies and len(matches) != 1:
         places = sorted(state.name_of_node(one.node_id) for one in copies)[:CANDIDATES_MAX]
-        hint = " or ".join(f"--node {place}" for place in places)
+        hint = " or ".join(f"{name}@{place}" for place in places)
         if matches:
             raise Problem("ambiguous", f"{len(matches)} nodes have {name}", hint=hint)
         raise Problem("refused", f"{name} can be opened only on its own node", hint=hint)

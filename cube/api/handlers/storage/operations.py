@@ -168,11 +168,11 @@ async def start_operation(
     earlier = call.state.storage.operation(id_)
     request = await make_request(id_) if earlier is None else earlier.request
     _ = await call.propose(request, data)
-    view = operation_view(call.state, _find_operation(call.state, id_))
+    view = operation_view(call.state, find_operation(call.state, id_))
     return call.json(view, HTTPStatus.ACCEPTED)
 
 
-def _find_operation(state: ClusterState, id_: str) -> VolumeOperation:
+def find_operation(state: ClusterState, id_: str) -> VolumeOperation:
     operation = state.storage.operation(id_)
     if operation is None:
         detail = f"there is no recent volume operation {shown(id_)}"
@@ -192,12 +192,10 @@ async def list_operations(call: Call) -> Reply[Page[OperationView]]:
 
 async def show_operation(call: Call) -> Reply[OperationView]:
     """Show a move, backup or restore, with its progress if its target node responds."""
-    operation = _find_operation(call.state, call.path("operation"))
+    operation = find_operation(call.state, call.path("operation"))
     view = operation_view(call.state, operation)
     if operation.is_active and (progress := await _progress(call, operation)) is not None:
-        view = msgspec.structs.replace(
-            view, done_bytes=progress.done_bytes, total_bytes=progress.total_bytes
-        )
+        view = msgspec.structs.replace(view, **msgspec.structs.asdict(progress))
     return call.json(view)
 
 
@@ -218,14 +216,14 @@ async def cancel_operation(call: Call) -> Reply[OperationView]:
     """Cancel a move, backup or restore. The tasks keep their existing data."""
     data = await read_empty_body(call)
     await call.catch_up()
-    operation = _find_operation(call.state, call.path("operation"))
+    operation = find_operation(call.state, call.path("operation"))
     if operation.step is OperationStep.DONE:
         raise Problem("refused", f"the {operation.request.kind.value} has already finished")
     failure = VolumeFailure(FailureCode.CANCELLED)
     _ = await call.propose(
         AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure), data
     )
-    return call.json(operation_view(call.state, _find_operation(call.state, operation.id)))
+    return call.json(operation_view(call.state, find_operation(call.state, operation.id)))
 
 
 async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import msgspec
 
@@ -22,7 +23,7 @@ from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import describe_rescue, lacks_data
+from cube.model.diagnostics.volume_standbys import describe_rescue
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, usable_copy
 from cube.model.job import DriverName, JobType, MountType
@@ -38,10 +39,10 @@ from cube.model.storage.standbys import StandbyCopy
 from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size, format_time
 from cube.model.views.dry_runs import VolumeSetView
-from cube.model.views.volumes import BackupView, MovePlan, RestorePlan, VolumeSpace
+from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.volume_drains import possible_moves
@@ -107,7 +108,7 @@ async def plan_move(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    _check_free_space(space, size_bytes)
+    check_free_space(space, size_bytes)
     last_pass_s = (
         size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
     )
@@ -188,7 +189,7 @@ async def plan_restore(
         warnings += bind_mount_warnings(state, volume_set, target)
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
     is_whole = len(request.names) == len(snapshot.series)  # only the backup's total size is known
-    _check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
+    check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
     return request, RestorePlan(
         volumes=request.names,
         source=node_name(state, data.node_id, data.name),
@@ -246,7 +247,7 @@ def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: s
 def _rescue(state: ClusterState, volume_set: VolumeSet) -> str:
     """Say how to use the standby if the set's node is up and known to lack the data."""
     node_id, name = volume_set.node_id, volume_set.names[0]
-    is_missing = lacks_data(state.storage.standby_of(node_id, name))
+    is_missing = state.storage.missing(node_id, volume_set.names)
     return describe_rescue(state, node_id, name) if is_missing else ""
 
 
@@ -259,7 +260,7 @@ def _standby_warnings(
         return ()
     if not is_gone(state, volume_set.node_id):
         rescue = _rescue(state, volume_set)
-        return (f"this deletes the standby, which is newer: {rescue}",) if rescue else ()
+        return (f"the standby is newer: {rescue}",) if rescue else ()
     return (
         f"the standby on {state.name_of_node(copy.node_id)} is newer, and good until "
         f"{format_time(copy.at_ms)}; cube volume failover {choice.reference} loses less",
@@ -304,7 +305,7 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
     if source is not None and not source.may_be_removed:
         return source
     if choice.as_name:
-        nodes = [node for node in state.nodes.values() if node.accepts_tasks and _has_engine(node)]
+        nodes = [node for node in state.nodes.values() if node.accepts_tasks and has_engine(node)]
         target = min(nodes, key=lambda node: node.name, default=None)
     else:
         target = _recovered_on(state, volume_set) or best_target(state, volume_set, state.now_ms)
@@ -330,7 +331,7 @@ def _recovered_on(state: ClusterState, volume_set: VolumeSet) -> Node | None:
     return None
 
 
-def _has_engine(node: Node) -> bool:
+def has_engine(node: Node) -> bool:
     return DriverName.DOCKER in node.facts.drivers
 
 
@@ -349,7 +350,7 @@ def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command
         )
 
 
-def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
+def check_free_space(space: VolumeSpace, size_bytes: int) -> None:
     needed_bytes = space_needed_bytes(size_bytes)
     if space.free_bytes is not None and needed_bytes > space.free_bytes:
         free, needed = format_size(space.free_bytes), format_size(needed_bytes)
@@ -358,6 +359,34 @@ def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
             f"{space.node} has {free} free, and the data needs {needed}",
             hint=f"cube node gc {space.node}    (frees disk space), or choose another node",
         )
+
+
+def replace_plan(
+    state: ClusterState, request: StartVolumeOperation, reference: str, consequences: Sequence[str]
+) -> ReplacePlan:
+    """Return the effect of an import or an undo. Raise Problem if it cannot succeed."""
+    check_start(state, request)
+    volume_set = set_or_alone(state, request.source, request.names[0])
+    target, tasks = state.nodes[request.target], service_tasks(state, volume_set)
+    source, lines = node_name(state, request.source, request.names[0]), list(consequences)
+    if lines and request.source in state.nodes:
+        lines.append(f"the present data is set aside on {source}, not deleted")
+    if request.source != request.target:
+        if reasons := move_obstacles(state, volume_set, target, state.now_ms):
+            detail = f"{target.name} cannot run the tasks: {reasons[0].message}"
+            raise Problem("refused", detail, hint=f"cube node show {target.name}")
+        lines += [f"warning: {one}" for one in bind_mount_warnings(state, volume_set, target)]
+    if tasks and is_gone(state, request.source):
+        lines.append(f"warning: the tasks may still be running on {source}; turn that host off")
+    if tasks:
+        lines.append(f"{', '.join(tasks)} will restart on {target.name}")
+    return ReplacePlan(
+        volumes=request.names,
+        reference=reference,
+        target=target.name,
+        tasks=tasks,
+        consequences=tuple(lines),
+    )
 
 
 def service_tasks(

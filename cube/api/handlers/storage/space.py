@@ -44,16 +44,21 @@ async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> Volum
         parameters = {} if names is None else {"volumes": ",".join(names)}
         limit_s = MEASURE_TIMEOUT_S + FORWARDING_S
         return await read_from(call, node, path, VolumeSpace, limit_s, parameters)
-    if call.api.volumes is None:
-        raise Problem("refused", f"node {node.name} has no container engine")
     # Measure only the volumes in the cluster state, because Docker may hold unrelated ones.
     known = [name for name in _engine_names(call.state, node) if names is None or name in names]
     try:
-        return await _measure(call, call.api.volumes, node, known)
+        return await _measure(call, local_volumes_of(call, node), node, known)
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.MOVE, "NAME", node.name)
         hint = f"cube node show {node.name}"
         raise Problem("driver_failed", f"on {node.name}, {failure.why}", hint=hint) from None
+
+
+def local_volumes_of(call: Call, node: Node) -> LocalVolumes:
+    """Return the volumes of this node, which is `node`. Raise Problem if it has no Docker."""
+    if call.api.volumes is None:
+        raise Problem("refused", f"node {node.name} has no container engine")
+    return call.api.volumes
 
 
 def _engine_names(state: ClusterState, node: Node) -> list[str]:

@@ -5,7 +5,8 @@ export const by = ({ actor = "", by: name }) => (actor.startsWith("token:") ? ` 
 const JOB = {
   submitted: "was submitted", scaled: "was scaled", restarted: "was restarted", rolled_back: "was rolled back", stopped: "was stopped", started: "was started", deleted: "was removed",
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
-  run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
+  run_stopping: "run is stopping", run_stopped: "run was stopped", volume_kept: "keeps data in an anonymous volume",
+  volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
   volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup", volume_failed_over: "runs on the standby copy of its volume",
   autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have", run_removed: "run was removed",
 };
@@ -47,6 +48,9 @@ const VOLUME = {
   volume_restore_copying: "is being restored", volume_restore_done: "was restored", volume_restore_failed: "could not be restored",
   volume_failover_copying: "is failing over", volume_failover_holding: "is switching to its standby", volume_failover_done: "failed over", volume_failover_failed: "did not fail over",
   volume_failover_acknowledged: "had its failover acknowledged",
+  volume_import_copying: "is being imported", volume_import_done: "was imported", volume_import_failed: "could not be imported",
+  volume_undo_copying: "is getting its earlier data back", volume_undo_done: "has its earlier data back", volume_undo_failed: "did not get its earlier data back",
+  volume_missing: "has lost its data", volume_found: "is usable again", volume_set_aside: "was set aside", volume_adopted: "was taken over",
   volume_standby_assigned: "is getting a standby", volume_standby_ready: "has an up-to-date standby", volume_standby_failed: "could not be copied to its standby", volume_standby_ended: "no longer has a standby",
 };
 const VOLUME_STEPS = new Set(["volume_move_holding", "volume_failover_holding", "volume_backup_copying", "volume_backup_done"]); // routine, and frequent with many volumes
@@ -54,7 +58,7 @@ const VOLUME_STEPS = new Set(["volume_move_holding", "volume_failover_holding", 
 function ofVolume(event) {
   const words = { text: `The volume ${event.name} ${VOLUME[event.kind]}${by(event)}`, to: "volumes" };
   if (event.kind === "volume_failover_done") return { look: "warn", detail: event.message, ...words };
-  return { look: event.kind.endsWith("_failed") ? "bad" : /_(copying|holding)$/.test(event.kind) ? "wait" : "ok", ...words };
+  return { look: /_(failed|missing)$/.test(event.kind) ? "bad" : /_(copying|holding)$/.test(event.kind) ? "wait" : "ok", ...words };
 }
 
 function ofCluster(event) {

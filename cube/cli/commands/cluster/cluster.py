@@ -69,7 +69,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
     transfer to SIZE per second (0 means no limit). volume_password_saved=on confirms that you have
     saved the generated password elsewhere. volume_standby=DURATION copies every volume to another
-    host at that interval, unless its job sets standby (off disables this).
+    host at that interval, unless its job sets standby (off disables this). A restored cluster
+    writes nothing to the repository until you set volume_backups=on.
 
     Upgrades: level=auto enables a release's new features once every node has run that release for
     10 minutes. After that, nodes cannot be downgraded. level=hold postpones this step.
@@ -104,6 +105,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
+        ["volume_backups", "on" if shown.volume_backups else "off"],
         ["volume_standby", shown.volume_standby],
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
@@ -133,6 +135,7 @@ _EXAMPLES = (
     "volume_repository=s3:https://s3.example.com/bucket",
     "volume_bandwidth=50M",
     "volume_password_saved=on",
+    "volume_backups=on",
     "volume_standby=1m",
     "level=auto",
 )
@@ -153,7 +156,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
     if key.startswith(("finished_", "volume_standby")) and number is not None:
         return key, number
-    if key not in ("preemption", "rebalance", "network", "volume_password_saved"):
+    if key not in ("preemption", "rebalance", "network", "volume_password_saved", "volume_backups"):
         return key, value
     if value not in _SWITCH:
         raise CommandError(USAGE, f"{key} must be on or off, not {value or 'nothing'}")

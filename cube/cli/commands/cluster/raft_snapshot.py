@@ -256,6 +256,9 @@ def restore(
     if steps:
         note("tasks with volumes wait for their data; join the other hosts, and then run:")
         note("\n".join(f"  {clean(step)}" for step in steps))
+    if saved.state.settings.volumes.repository:
+        note("this cluster writes nothing to the repository, so a drill does no harm")
+        note("to take over the backups: cube cluster settings volume_backups=on")
 
 
 def _spelled(options: dict[str, Any], *names: str) -> str:

@@ -14,7 +14,13 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.run_directory import run_here
-from cube.cli.commands.jobs.run_submission import Submission, ask, submission_of, submit
+from cube.cli.commands.jobs.run_submission import (
+    Submission,
+    ask,
+    parsed_spec,
+    submission_of,
+    submit,
+)
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
 from cube.cli.explanations import print_explanations
@@ -108,9 +114,8 @@ def run_command(
             _run_book_task(settings, client, read.data)
             return
         new = submission_of(files, read, is_built=is_built)
-        if read.builds or is_built:
-            prepare = functools.partial(_provide_images, settings, files, read, is_built=is_built)
         again = f"cube run --yes {'--build ' if is_built else ''}{files.words()}"
+        prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
     try:
         consent = None if yes else functools.partial(ask, again=again)
         changed = submit(client, new, check_version, consent, prepare)
@@ -123,10 +128,18 @@ def run_command(
     follow(settings, client, changed, "submitted", began=time.monotonic(), detach=detach)
 
 
-def _provide_images(settings: Settings, files: JobFiles, read: ReadJob, *, is_built: bool) -> None:
-    from cube.cli.images.build import ensure_images
+def _prepare(
+    settings: Settings, files: JobFiles, read: ReadJob, new: Submission, again: str, *, yes: bool
+) -> None:
+    """Give the cluster the existing volumes and the images that a job from files needs."""
+    if files.are_compose and (spec := parsed_spec(new)) is not None:
+        from cube.cli.commands.jobs.run_adoption import adopt_compose_volumes
 
-    ensure_images(settings, files, read.builds, is_built=is_built)
+        adopt_compose_volumes(settings, spec, yes=yes, again=again)
+    if read.builds or new.is_built:
+        from cube.cli.images.build import ensure_images
+
+        ensure_images(settings, files, read.builds, is_built=new.is_built)
 
 
 WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")
@@ -302,8 +315,19 @@ def follow(
         state = "running" if any(group.running for group in job.groups.values()) else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
     _print_result(settings, client, job.name, message)
+    _note_kept_data(client, job)
     _offer_volume_moves(client, job)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
+
+
+def _note_kept_data(client: Client, job: JobView) -> None:
+    """Name the groups that keep data in volumes which their file does not name."""
+    if not any(spec_of(job, name).get("image") for name in job.groups):
+        return
+    volumes = (one for one in client.volumes() if one.job == job.name and one.target and one.tasks)
+    if kept := sorted({f"{one.group} ({one.target})" for one in volumes}):
+        key = "x-cube: {disposable: true}" if job.format == "compose" else "disposable = true"
+        note(f"note: Cube keeps the data of {', '.join(kept)} in volumes; for a cache, set {key}")
 
 
 def _offer_volume_moves(client: Client, job: JobView) -> None:

@@ -90,7 +90,8 @@ class Review(NamedTuple):
 
 def review(client: Client, new: Submission) -> Review:
     """Compare a submission with the cluster's current state, without changing anything."""
-    from cube.cli.files.volumes import copy_conflicts
+    from cube.cli.files.volumes import anonymous_volumes, copy_conflicts
+    from cube.model.storage.anonymous import abandoned_data
 
     tree = _tree(new)
     name, groups = tree.get("name"), tree.get("groups")
@@ -113,6 +114,7 @@ def review(client: Client, new: Submission) -> Review:
     mistaken = _signs_of_unrelated_job(job, new, tree, is_same=is_same and not new.is_built)
     if old is not None and spec is not None:
         sentences += [*_undone_changes(job, old, spec), *copy_conflicts(client, old, spec, values)]
+        sentences += [] if is_same else abandoned_data(old, spec, anonymous_volumes(client, name))
     if not mistaken and not sentences:
         return Review(job.version, values)
     instead = tuple(_alternative_commands(job, new)) if mistaken else ()
@@ -179,6 +181,11 @@ def _tree(new: Submission) -> Mapping[str, object]:
     except BadConfig:
         return {}
     return tree if isinstance(tree, dict) else {}
+
+
+def parsed_spec(new: Submission) -> JobSpec | None:
+    """Return the submission's spec, or None if it is invalid."""
+    return _spec_of(_tree(new))
 
 
 def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:

@@ -44,6 +44,7 @@ OOM_SCORE_ADJ = b"-1000"  # the kernel must never kill a guard and leave its con
 EXIT_REPLACED = 3
 IDLE_S = 1.0  # interval for checking that a container that was killed stays dead
 _RUNNING = ("running", "paused", "restarting")
+_MAY_START = (reach.NO_ENGINE, reach.RESTART_DUE)
 _OVER = ("exited", "dead", reach.GONE)
 
 
@@ -122,12 +123,12 @@ class Guard:
             time.sleep(KILL_RETRY_MS / 1000)
             if self._signal_processes():
                 continue
-            # Without an engine, only a container that Cube still knows can ever be started again.
+            # Only a container that Cube still knows can ever be started again.
             if self._status in _OVER or (
-                self._status == reach.NO_ENGINE and not os.path.exists(self._record)
+                self._status in _MAY_START and not os.path.exists(self._record)
             ):
                 break
-            if self._must_kill and (self._stage == STOPPED or self._status == reach.NO_ENGINE):
+            if self._must_kill and (self._stage == STOPPED or self._status in _MAY_START):
                 time.sleep(IDLE_S)
         self._save()
 

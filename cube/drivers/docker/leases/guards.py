@@ -135,6 +135,9 @@ class Guards:
             bool(launch.docker.pre_stop),
         )
         async with self._spawning:
+            earlier = self._watched.get(launch.task_id)
+            if earlier is not None and earlier.attempt.handle == container_id:
+                self.release(launch.task_id)  # its guard may still be stopping the last attempt
             watched = self._watched[launch.task_id] = _Watched(attempt)
             answer = await self._spawn(launch.task_id, watched)
         if not answer:

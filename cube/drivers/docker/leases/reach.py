@@ -16,6 +16,8 @@ from cube.drivers.process.wire import READ_BYTES, Order, first, ignoring
 
 REQUEST_TIMEOUT_S = 30.0
 RESPONSE_BYTES_MAX = 4 << 20
+RESTART_MARK = ".after-"  # see labels.restarting_name
+RESTART_DUE = "restart due"  # the status of an exited container that has that mark in its name
 GONE = "gone"  # the status of a container that the engine does not know
 NO_ENGINE = "no engine"  # the status of any container while nothing listens at the engine's address
 
@@ -88,7 +90,7 @@ class EngineClient:
         self._secure = _tls_wrapper(order) if "tls_verify" in order else None
 
     def status(self) -> str:
-        """Return the container's status, GONE, NO_ENGINE, or "" if the engine does not tell."""
+        """Return the container's status, one of those above, or "" if the engine does not tell."""
         try:
             response = self._request("GET", "/json")
         except (FileNotFoundError, ConnectionRefusedError):
@@ -100,7 +102,9 @@ class EngineClient:
         name = _value_of("StopSignal", response)
         if name.replace("+", "").replace("-", "").isalnum():
             self.stop_signal = name.replace("+", "%2B")
-        return _value_of("Status", response.partition(b'"State":{')[2])
+        status = _value_of("Status", response.partition(b'"State":{')[2])
+        is_due = status == "exited" and RESTART_MARK in _value_of("Name", response)
+        return RESTART_DUE if is_due else status
 
     def send(self, method: str, action: str) -> None:
         """Send a request about the container, and ignore its outcome."""

@@ -34,11 +34,13 @@ from cube.model.storage.copies import (
     copy_step,
     digest_of,
     directory_in_task,
+    has_own_owner,
     is_file_volume,
     name_in,
     parse_manifest,
     volume_at,
 )
+from cube.model.storage.operations import Contents
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +63,8 @@ def copy_files(
     for mount in launch.mounts:
         copy = launch.copy_of(mount.source)
         volume = _Volume(client, node_labels, launch.node_id, image, mount, copy, owner)
+        if has_own_owner(mount):
+            volume.set_owner()
         if mount in by_volume:
             volume.update({name_in(mount, file.target): file for file in by_volume[mount]})
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
@@ -72,13 +76,13 @@ class _Session:
     """Access to one volume through a scratch container. Writes are collected until flush()."""
 
     def __init__(self, client: Client, container_id: str, mount_point: str) -> None:
-        self._client, self._id, self._root = client, container_id, mount_point
+        self._client, self.id, self._root = client, container_id, mount_point
         self._buffer = io.BytesIO()
         self._tar = tarfile.TarFile(fileobj=self._buffer, mode="w")
 
     def mode(self, name: str) -> int:
         """Return Go's FileMode for a path in the volume, or 0 if the path does not exist."""
-        return stat_path(self._client, self._id, posixpath.normpath(f"{self._root}/{name}"))[0]
+        return stat_path(self._client, self.id, posixpath.normpath(f"{self._root}/{name}"))[0]
 
     def read(self, name: str, bytes_max: int = FILE_BYTES_MAX) -> Entry | None:
         """Return the entry at a path, or None if it is missing.
@@ -91,7 +95,7 @@ class _Session:
                 return None
             if not mode & DIRECTORY:
                 return UNREADABLE
-        return read_entry(self._client, self._id, f"{self._root}/{name}", bytes_max)
+        return read_entry(self._client, self.id, f"{self._root}/{name}", bytes_max)
 
     def add(self, name: str, data: bytes | None, mode: int, owner: Owner) -> None:
         """Write a file, or a directory if `data` is None."""
@@ -103,7 +107,7 @@ class _Session:
 
     def flush(self) -> None:
         self._tar.close()
-        self._client.put_archive(self._id, "/", self._buffer.getvalue())
+        self._client.put_archive(self.id, "/", self._buffer.getvalue())
 
 
 def _parents(name: str) -> list[str]:
@@ -125,6 +129,22 @@ class _Volume:
     # The mount point must be unpredictable. Otherwise an image could put a link there and forge the
     # volume's contents.
     mount_point: str = field(default_factory=lambda: f"/cube-{secrets.token_hex(16)}")
+
+    def set_owner(self) -> None:
+        """Give the volume the mount's owner and mode, if it is still empty and root's.
+
+        A task that is not root gets the volume itself, since the mount's owner may be an account on
+        somebody's laptop.
+        """
+        if self.copy.expected is Contents.FILLED:
+            return
+        with self._session() as session:
+            root = read_entry(self.client, session.id, self.mount_point, 0)
+            if root is not None and root.is_empty_directory and not root.header.uid:
+                given = self.mount.uid or 0, self.mount.gid or 0
+                owner = given if self.owner[0] in (0, given[0]) else self.owner
+                session.add(".", None, self.mount.mode or root.header.mode, owner)
+                session.flush()
 
     def update(self, files: Mapping[str, LaunchFile]) -> None:
         """Synchronize the volume with these files, which are keyed by their names in the volume."""

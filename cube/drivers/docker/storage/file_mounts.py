@@ -18,11 +18,11 @@ from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
 from cube.drivers.docker.storage.scratch import scratch_container
-from cube.drivers.docker.storage.volumes import check_copies_exist
+from cube.drivers.docker.storage.volumes import check_copies
 from cube.drivers.task_files import TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
-from cube.model.storage.copies import is_file_volume
+from cube.model.storage.copies import has_own_owner, is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 OWNERS_CACHED_MAX = 256
@@ -48,14 +48,15 @@ class FileMounts:
         `facts` holds the engine's attributes. Raise DriverFailed on failure.
         """
         if launch.volume_copies:
-            await engine.call(partial(check_copies_exist, launch=launch))
+            await engine.call(partial(check_copies, launch=launch))
         if launch.app:
             await self._check_image(engine, launch, image)
         if any(mount.subpath for mount in launch.mounts):
             check_subpaths(launch, (await engine.facts())["api_version"])
         launch = with_secret_options(launch)
         owner = await self._owner(engine, launch, image)
-        if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
+        is_prepared = any(is_file_volume(one) or has_own_owner(one) for one in launch.mounts)
+        if is_prepared or any(file.copy_to for file in launch.files):
             copy = partial(
                 copy_files,
                 node_labels=self._node_labels,
@@ -65,9 +66,11 @@ class FileMounts:
             )
             async with self._scratch:
                 launch = await engine.call(copy)
+        # All attempts use the same paths, because they share a container.
+        first = msgspec.structs.replace(launch, attempt=1)
         written = await asyncio.to_thread(
             lambda: self._files.write(
-                launch, owner, mode=TRAVERSE_OWNER, engine_uid=engine_uid(facts)
+                first, owner, mode=TRAVERSE_OWNER, engine_uid=engine_uid(facts)
             )
         )
         mounts = tuple(
@@ -80,6 +83,7 @@ class FileMounts:
         """Run check_image, unless the image has already passed with the same volumes."""
         inspected = await engine.call(partial(_inspect, image=image))
         volumes = [mount for mount in launch.mounts if mount.is_engine_volume]
+        volumes += [MountSpec(MountType.VOLUME, path) for path in launch.docker.volumes]
         key = (inspected["Id"], *volumes)
         if key in self._checked:
             return
@@ -94,7 +98,8 @@ class FileMounts:
         """Return the user that the task runs as, or None if it is root or ownership is irrelevant."""
         if owner := numeric_owner(launch.user):
             return owner
-        if not any(file.copy_to or not file.mode & 0o004 for file in launch.files):
+        has_own_files = any(file.copy_to or not file.mode & 0o004 for file in launch.files)
+        if not has_own_files and not any(map(has_own_owner, launch.mounts)):
             return None
         inspected = await engine.call(partial(_inspect, image=image))
         user = launch.user or (inspected.get("Config") or {}).get("User") or ""

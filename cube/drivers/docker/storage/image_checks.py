@@ -5,8 +5,7 @@ The functions block, and raise DriverFailed with a permanent error.
 
 from __future__ import annotations
 
-import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import msgspec
@@ -18,6 +17,7 @@ from cube.drivers.docker.storage.files import KERNEL_MOUNTS, resolved, stat_path
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec
+from cube.model.storage.anonymous import clean_path
 from cube.model.storage.copies import directory_in_task, is_file_volume
 
 # Limit the size of labels, because every event and listing repeats a container's labels, and the
@@ -38,15 +38,22 @@ def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[Moun
     if len(declared) > VOLUMES_MAX:
         raise _rejected(f"the image declares more than {VOLUMES_MAX} volumes")
     with scratch_container(client, node_id, image["Id"]) as scratch:
-        directories = [_absolute(path) for path in (*map(directory_in_task, volumes), *declared)]
-        check_volume_paths(*directories)
-        for directory in directories:
-            _check_mount_point(client, scratch, directory, directories)
-        files = [_absolute(mount.target) for mount in volumes if is_file_volume(mount)]
-        targets = [*directories, *(_resolve(client, scratch, path) for path in files)]
-        check_volume_paths(*targets)
-        for name in _ACCOUNT_FILES:
-            _check_account_file(client, scratch, name, targets)
+        check_container(client, scratch, declared, volumes)
+
+
+def check_container(
+    client: Client, scratch: str, declared: Iterable[str], volumes: Sequence[MountSpec]
+) -> None:
+    """Check the files of a container that is not running. `declared` holds its image's VOLUMEs."""
+    directories = [clean_path(path) for path in (*map(directory_in_task, volumes), *declared)]
+    check_volume_paths(*directories)
+    for directory in directories:
+        _check_mount_point(client, scratch, directory, directories)
+    files = [clean_path(mount.target) for mount in volumes if is_file_volume(mount)]
+    targets = [*directories, *(_resolve(client, scratch, path) for path in files)]
+    check_volume_paths(*targets)
+    for name in _ACCOUNT_FILES:
+        _check_account_file(client, scratch, name, targets)
 
 
 def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequence[str]) -> None:
@@ -75,10 +82,6 @@ def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequen
     # Do not fetch the file, because the engine reads the account files when it builds an archive.
     if stat_path(client, scratch, path)[0] & _FILE_TYPE:
         raise _rejected(f"{name} must be a regular file")
-
-
-def _absolute(path: str) -> str:
-    return posixpath.normpath(f"/{path.lstrip('/')}")
 
 
 def _resolve(client: Client, scratch: str, path: str) -> str:

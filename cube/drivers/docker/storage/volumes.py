@@ -6,19 +6,29 @@ import docker.errors
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_APP, LABEL_TASK, NodeLabels, Raw
+from cube.drivers.docker.labels import (
+    KEPT_PREFIX,
+    LABEL_APP,
+    LABEL_TASK,
+    IsAdopted,
+    NodeLabels,
+    Raw,
+)
+from cube.drivers.docker.storage.compose_volumes import compose_users
+from cube.drivers.docker.storage.contents import contents_of
 from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
+from cube.model.storage.operations import Contents
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
 
 
 def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
-    labels = [f"{key}={value}" for key, value in node_labels.volume_labels().items()]
-    found = client.volumes(filters={"label": labels}).get("Volumes") or []
-    return sorted(str(volume["Name"]) for volume in found)[:VOLUMES_MAX]
+    found = client.volumes().get("Volumes") or []
+    own = (one for one in found if node_labels.owns_volume(one["Name"], one.get("Labels") or {}))
+    return sorted(str(volume["Name"]) for volume in own)[:VOLUMES_MAX]
 
 
 def engine_names(launch: Launch) -> list[str]:
@@ -27,23 +37,29 @@ def engine_names(launch: Launch) -> list[str]:
     return sorted({launch.copy_of(mount.source).engine_name for mount in mounts})
 
 
-def check_copies_exist(client: Client, launch: Launch) -> None:
-    """Raise DriverFailed if a volume that is known to hold data is missing.
+def check_copies(client: Client, launch: Launch) -> None:
+    """Raise DriverFailed if a volume lacks the data that it should hold, or Compose is using it.
 
-    Otherwise the engine would silently create an empty volume in its place.
+    The engine would silently create a missing volume, and a database would initialise an empty one.
     """
     for name, copy in launch.volume_copies.items():
-        if not copy.must_exist:
-            continue
-        try:
-            client.inspect_volume(copy.engine_name)
-        except docker.errors.NotFound:
+        expected = max(copy.expected, Contents.EMPTY if copy.must_exist else Contents.ABSENT)
+        found = contents_of(client, copy.engine_name) if expected else None
+        if found is not None and found < expected:
             raise DriverFailed(
                 "volume_missing",
                 f"the data of volume {name} should be in the Docker volume {copy.engine_name}, "
-                f"which this node does not have; put it back, or run `cube volume restore {name}`",
+                f"which {'is empty' if found else 'this node does not have'}; "
+                f"`cube why {launch.job}` says how to get it back",
                 transient=False,
-            ) from None
+            )
+        if copy.must_exist and (users := compose_users(client, copy.engine_name)):
+            raise DriverFailed(
+                "not_allowed",
+                f"Docker Compose's container {users[0]} is using volume {name}; "
+                "run `docker compose down` on this node, without --volumes",
+                transient=False,
+            )
 
 
 def check_owned_by_cluster(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
@@ -56,7 +72,7 @@ def check_owned_by_cluster(client: Client, node_labels: NodeLabels, launch: Laun
             labels = client.inspect_volume(name).get("Labels") or {}
         except docker.errors.NotFound:
             continue
-        if any(labels.get(key) != value for key, value in node_labels.volume_labels().items()):
+        if not node_labels.owns_volume(name, labels):
             raise DriverFailed(
                 "not_allowed",
                 f"volume {name} was not created by this cluster, and this node "
@@ -70,7 +86,7 @@ def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
 
     Raise DriverFailed if a claimed volume exists but was not created for that application.
     """
-    check_copies_exist(client, launch)
+    check_copies(client, launch)
     for name, app in launch.volume_claims.items():
         engine_name = launch.copy_of(name).engine_name
         wanted = {**node_labels.volume_labels(), LABEL_APP: app}
@@ -88,7 +104,7 @@ def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
             )
 
 
-def delete_volume(client: Client, name: str) -> None:
+def delete_volume(client: Client, name: str, is_adopted: IsAdopted) -> None:
     """Delete an engine volume, first deleting the containers that are kept only for their logs.
 
     A slot's last finished task is kept indefinitely, so its container would block the deletion
@@ -98,7 +114,7 @@ def delete_volume(client: Client, name: str) -> None:
     users = client.containers(all=True, filters={"volume": name})
     if all(map(_is_kept, users)):
         for user in users:
-            containers.delete(client, user["Id"])
+            containers.delete(client, user["Id"], lambda other: other == name or is_adopted(other))
     client.remove_volume(name)
 
 
@@ -114,9 +130,9 @@ def remove_volume(client: Client, node_labels: NodeLabels, name: str) -> bool:
     """
     try:
         labels = client.inspect_volume(name).get("Labels") or {}
-        if any(labels.get(key) != value for key, value in node_labels.volume_labels().items()):
+        if not node_labels.owns_volume(name, labels):
             return False
-        delete_volume(client, name)
+        delete_volume(client, name, node_labels.is_adopted)
     except docker.errors.NotFound:
         return False
     except docker.errors.APIError as error:

@@ -1,0 +1,78 @@
+"""Handlers that make the data that a restore, import or failover set aside current again."""
+
+from __future__ import annotations
+
+from cube.api.bodies import read_empty_body
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
+from cube.api.handlers.storage.operations import new_operation_id, start_operation
+from cube.api.handlers.storage.plans import replace_plan
+from cube.model.cluster import ClusterState
+from cube.model.storage.operations import OperationKind, SetAsideCopy, StartVolumeOperation
+from cube.model.units import format_time
+from cube.model.views.volumes import OperationView, ReplacePlan
+from cube.model.volume_claims import records_named
+from cube.model.volume_sets import set_of
+
+
+async def plan_undo(call: Call) -> Reply[ReplacePlan]:
+    """Show which data an undo would bring back. Nothing is changed."""
+    return call.json(_plan(call.state, new_operation_id(call), call.path("volume"))[1])
+
+
+async def undo_replacement(call: Call) -> Reply[OperationView]:
+    """Start to go back to the data that a volume had before its last restore, import or failover.
+
+    The path may also name the data that was set aside. The current data is set aside in turn.
+    """
+    data = await read_empty_body(call)
+
+    async def make_request(id_: str) -> StartVolumeOperation:
+        return _plan(call.state, id_, call.path("volume"))[0]
+
+    return await start_operation(call, data, make_request)
+
+
+def _plan(
+    state: ClusterState, id_: str, reference: str
+) -> tuple[StartVolumeOperation, ReplacePlan]:
+    copy = find_set_aside(state, reference, "") or _last_replaced(state, reference)
+    owners = [
+        data
+        for data in state.storage.data.values()
+        if (data.name, data.series) == (copy.name, copy.series)
+    ]
+    owners = [data for data in owners if data.must_exist or set_of(state, data.node_id, data.name)]
+    data, volume_set = find_any_volume(state, f"{copy.name}@{owners[0].node_id if owners else ''}")
+    together = state.storage.set_aside_with(copy.node_id, copy.engine_name)
+    request = StartVolumeOperation(
+        id=id_,
+        kind=OperationKind.UNDO,
+        names=tuple(name for name in volume_set.named_volumes if name in together),
+        source=data.node_id,
+        target=copy.node_id,
+        set_aside=copy.engine_name,
+    )
+    node, since = state.name_of_node(copy.node_id), format_time(copy.at_ms)
+    lines = [
+        f"the tasks get the data that was set aside on {node} at {since}, without later writes"
+    ]
+    return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)
+
+
+def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
+    """Return the copy that the volume had last. A move replaces no data, so it does not count."""
+    data, _ = find_any_volume(state, reference)
+    is_only = all(one.node_id == data.node_id for one in records_named(state, data.name))
+    copies = [
+        copy
+        for copy in state.storage.set_aside
+        if copy.name == data.name
+        and copy.replaced_by is not OperationKind.MOVE
+        and (is_only or copy.series == data.series)
+    ]
+    if not copies:
+        detail = "no data that a restore, import or failover set aside is left"
+        raise Problem("refused", detail, hint=f"cube volume history {reference}")
+    return max(reversed(copies), key=lambda copy: copy.at_ms)

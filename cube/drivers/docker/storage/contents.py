@@ -1,0 +1,142 @@
+"""Find out whether a volume holds data, and whether a task has written to it.
+
+An agent that can read the engine's directory looks at names and times there, and follows no links.
+Any other agent asks the engine, and learns only whether the volume is empty. The functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+import re
+import stat
+from collections.abc import Collection, Container
+
+import docker.errors
+
+from cube.drivers.docker import containers
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import LABEL_TASK, NodeLabels, Raw, time_ns
+from cube.drivers.docker.mounts import anonymous_mounts
+from cube.drivers.docker.storage.scratch import read_entry
+from cube.model.ids import TaskId
+from cube.model.storage.anonymous import clean_path
+from cube.model.storage.operations import Contents
+from cube.ports.volumes import AnonymousVolume
+
+ENTRIES_MAX = 500_000  # a volume with more counts as written
+# These come and go with a program, or remain after `rm -rf *`.
+_NO_DATA = re.compile(r"\..*|lost\+found|.*\.(pid|lock)", re.DOTALL)
+
+
+def contents_by_name(client: Client, names: Collection[str]) -> dict[str, Contents]:
+    """Return what each of the volumes holds, omitting those that cannot be examined."""
+    listed = {one["Name"]: one for one in client.volumes().get("Volumes") or ()}
+    found = {
+        name: _contents(client, listed[name]) if name in listed else contents_of(client, name)
+        for name in names
+    }
+    return {name: contents for name, contents in found.items() if contents is not None}
+
+
+def contents_of(client: Client, name: str) -> Contents | None:
+    """Return what a volume holds, or None if it exists but cannot be examined."""
+    try:
+        return _contents(client, client.inspect_volume(name))
+    except docker.errors.NotFound:
+        return Contents.ABSENT
+
+
+def _contents(client: Client, volume: Raw) -> Contents | None:
+    if volume.get("Driver") != "local" or volume.get("Options"):
+        return None  # its files are there only while it is mounted
+    if not _is_readable(volume["Mountpoint"]):
+        return _ask_engine(client, volume["Name"])
+    try:
+        with os.scandir(volume["Mountpoint"]) as entries:
+            return Contents.FILLED if any(map(_is_data, entries)) else Contents.EMPTY
+    except FileNotFoundError:
+        return Contents.ABSENT
+    except OSError:
+        return _ask_engine(client, volume["Name"])
+
+
+def _is_readable(mount_point: str) -> bool:
+    """Return True if the volume's directory, which contains its mount point, is on this host."""
+    return os.access(os.path.dirname(mount_point), os.R_OK | os.X_OK)
+
+
+def _is_data(entry: os.DirEntry[str]) -> bool:
+    is_stored = entry.is_symlink() or entry.is_file() or entry.is_dir()
+    return is_stored and not _NO_DATA.fullmatch(entry.name)
+
+
+def _ask_engine(client: Client, name: str) -> Contents | None:
+    """Read the start of a volume through a task's container that mounts all of it."""
+    for user in client.containers(all=True, filters={"volume": name, "label": LABEL_TASK})[:1]:
+        with contextlib.suppress(docker.errors.APIError):
+            inspected = client.inspect_container(user["Id"])
+            asked = inspected["HostConfig"].get("Mounts") or ()
+            if any(one.get("VolumeOptions", {}).get("Subpath") for one in asked):
+                return None
+            paths = (one["Destination"] for one in inspected["Mounts"] if one.get("Name") == name)
+            if entry := read_entry(client, user["Id"], f"{next(paths)}/.", 0):
+                return Contents.EMPTY if entry.is_empty_directory else Contents.FILLED
+    return None
+
+
+def anonymous_volumes(
+    client: Client, node_labels: NodeLabels, task_ids: Collection[TaskId]
+) -> dict[TaskId, list[AnonymousVolume]]:
+    """Implement cube.ports.volumes.VolumeInspector.anonymous_volumes."""
+    newest = {
+        found.task_id: found
+        for found in containers.listing(client, node_labels)
+        if found.task_id in task_ids and not found.is_unstarted
+    }
+    volumes: dict[TaskId, list[AnonymousVolume]] = {task_id: [] for task_id in newest}
+    for task_id, found in newest.items():
+        if found.has_volumes and (inspected := containers.inspect(client, found.id)):
+            volumes[task_id] = [
+                AnonymousVolume(target, name, is_written(client, inspected, name))
+                for target, name in sorted(anonymous_mounts(inspected).items())
+                if not node_labels.is_adopted(name)
+            ]
+    return volumes
+
+
+def is_written(client: Client, inspected: Raw, name: str) -> bool:
+    """Return True if a container's anonymous volume may hold more than its image's files."""
+    if any(bind.startswith(f"{name}:") for bind in inspected["HostConfig"].get("Binds") or ()):
+        return True  # the container inherited it for that reason
+    mounts = {one.get("Name"): one for one in inspected["Mounts"]}
+    if _is_readable(mounts[name]["Source"]):
+        times_ns = time_ns(inspected["Created"]), time_ns(inspected["State"]["StartedAt"])
+        top = clean_path(mounts[name]["Destination"])
+        inner = {posixpath.relpath(one["Destination"], top) for one in inspected["Mounts"]}
+        with contextlib.suppress(OSError):
+            return has_newer_files(mounts[name]["Source"], *times_ns, inner)
+    return _ask_engine(client, name) is not Contents.EMPTY
+
+
+def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Container[str]) -> bool:
+    """Return True if a task has changed the directory that the engine filled from its image.
+
+    The engine copies the files with their old modification times, after `created_ns`. It records
+    `started_ns` a little late, so the change times alone would miss a task's first writes.
+    `mounted` holds the relative paths of mount points. May raise OSError.
+    """
+    pending, count = [top], 0
+    while pending:
+        with os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if entry.path.removeprefix(f"{top}/") in mounted:
+                    continue
+                info, count = entry.stat(follow_symlinks=False), count + 1
+                is_new = stat.S_ISREG(info.st_mode) and info.st_mtime_ns > created_ns
+                if is_new or info.st_ctime_ns > started_ns or count > ENTRIES_MAX:
+                    return True
+                if stat.S_ISDIR(info.st_mode):
+                    pending.append(entry.path)
+    return bool(count) and os.stat(top).st_mtime_ns > started_ns  # a file was deleted

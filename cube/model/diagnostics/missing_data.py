@@ -1,0 +1,51 @@
+"""Describe the volumes whose data has vanished from their node, and the ways to get it back."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.failovers import usable_copy
+from cube.model.storage.operations import VolumeData
+from cube.model.units import format_time
+from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
+from cube.model.volume_sets import set_or_alone
+
+
+def describe_missing(state: ClusterState, data: VolumeData) -> str:
+    return (
+        f"the data of volume {data.name} has been missing from {state.name_of_node(data.node_id)} "
+        f"since {format_time(data.missing_since_ms)}, so no task starts with it"
+    )
+
+
+def remedies(state: ClusterState, data: VolumeData) -> list[str]:
+    """Return the commands that give a volume data again, with the newest data first."""
+    reference = volume_reference(state, data.node_id, data.name)
+    sources = []
+    if copy := usable_copy(state, set_or_alone(state, data.node_id, data.name)):
+        node = state.name_of_node(copy.node_id)
+        sources.append((copy.at_ms, f"failover {reference}    uses the standby on {node}"))
+    if data.backup is not None:
+        sources.append((data.backup.at_ms, f"restore {reference}    uses the backup"))
+    for old in [one for one in state.storage.set_aside if one.name == data.name][-1:]:
+        node = state.name_of_node(old.node_id)
+        sources.append((old.at_ms, f"undo {old.reference}@{node}    uses data that was set aside"))
+    return [
+        *(
+            f"cube volume {text}, from {format_time(at_ms)}"
+            for at_ms, text in sorted(sources)[::-1]
+        ),
+        f"cube volume import {reference} PATH    uses a copy of your own",
+        f"cube volume recover {reference} --empty    starts afresh",
+    ]
+
+
+def missing_data_warnings(state: ClusterState) -> list[str]:
+    """Return a warning for each job's volume whose data is missing."""
+    warnings = {
+        f"{describe_missing(state, data)}; see cube why {record.job}"
+        for data in state.storage.data.values()
+        if data.missing_since_ms and data.node_id in state.nodes
+        for record in records_named(state, data.name)
+        if record.node_id == data.node_id and not record.is_retired
+    }
+    return sorted(warnings)[:WARNINGS_MAX]

@@ -1,0 +1,72 @@
+"""Anonymous volumes: the VOLUMEs of an image, and the paths in a group's `docker.volumes`.
+
+The engine creates such a volume with each container. It belongs to that task alone until the task
+writes to it, so a stateless service stays free to move and to overlap in a rollout. The node then
+reports it (ReportVolumes), and the slot *adopts* the Docker volume under a name of its own. From
+then on, it is like any other volume.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterable
+
+from cube.model.job import DriverName, GroupSpec, JobSpec
+
+ANONYMOUS_NAME = re.compile(r"[0-9a-f]{64}")  # the names that the engine makes up
+STEM_CHARS_MAX = 100  # leaves room in a volume's name for the slot and a suffix
+TARGET_CHARS_MAX = 1024
+
+
+def clean_path(path: str) -> str:
+    """Return a mount point as the engine resolves it, if no links are involved."""
+    return posixpath.normpath(f"/{path.lstrip('/')}")
+
+
+def anonymous_name(job: str, group: str, slot: int, target: str) -> str:
+    """Return a name such as `shop_db-var-lib-mysql`, followed by `.SLOT` except for slot 0."""
+    stem = re.sub(r"[^A-Za-z0-9_-]", "-", f"{job}_{group}{target}")[:STEM_CHARS_MAX].rstrip("-")
+    return f"{stem}.{slot}" if slot else stem
+
+
+def keeps_volume_at(group: GroupSpec, target: str) -> bool:
+    """Return True if the group's tasks mount their slot's anonymous volume for this path."""
+    if group.disposable or group.driver is DriverName.PROCESS:
+        return False
+    return all(clean_path(mount.target) != target for mount in group.mounts)
+
+
+def anonymous_target(spec: JobSpec, group: str, volume: str) -> str:
+    """Return the path in `docker.volumes` for which `volume` is the name, or "".
+
+    Release 0.3.0 turned a compose file's anonymous volumes into mounts with such names.
+    """
+    found = spec.groups.get(group)
+    for path in () if found is None else found.docker.volumes:
+        if is_same_name(volume, f"{spec.name}_{group}{path}"):
+            return clean_path(path)
+    return ""
+
+
+def is_same_name(one: str, other: str) -> bool:
+    """Compare names without regard to case and separators, in which Compose and Cube differ."""
+    return re.findall(r"[a-z0-9]+", one.lower()) == re.findall(r"[a-z0-9]+", other.lower())
+
+
+def abandoned_data(
+    old: JobSpec, spec: JobSpec, volumes: Iterable[tuple[str, str, str]]
+) -> list[str]:
+    """Describe the anonymous volumes that `old` mounts and `spec` does not.
+
+    `volumes` holds the group, the path and the name of each.
+    """
+    return [
+        f"{name} keeps {target} in volume {volume}, and would start without that data; "
+        f"to keep it, mount the volume of that name there"
+        for name, target, volume in sorted(volumes)
+        if (group := spec.groups.get(name)) is not None
+        and keeps_volume_at(old.groups.get(name, group), target)
+        and not keeps_volume_at(group, target)
+        and all(mount.source != volume for mount in group.mounts)
+    ]

@@ -1,0 +1,221 @@
+"""Record what nodes find in their volumes, and adopt Docker volumes that the cluster did not create.
+
+See cube.model.storage.anonymous and cube.model.volume_contents.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.ids import NodeId
+from cube.model.job import MOUNTS_MAX
+from cube.model.lifecycle import Desired, TaskState
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.reasons import StopReason
+from cube.model.security.app_names import names_in
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.anonymous import (
+    ANONYMOUS_NAME,
+    TARGET_CHARS_MAX,
+    anonymous_name,
+    keeps_volume_at,
+)
+from cube.model.storage.copies import is_copy_name
+from cube.model.storage.operations import (
+    ADOPTED,
+    UNASSIGNED_MAX,
+    OperationKind,
+    SetAsideCopy,
+    VolumeData,
+    id_from_seed,
+)
+from cube.model.storage.volumes import RelocateVolume, Volume, retired_id
+from cube.model.task import Task
+from cube.model.volume_claims import records_named, unassigned_copies
+from cube.model.volume_contents import after_seeing, may_keep_data
+from cube.model.volume_sets import set_of, set_or_alone
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import apps, standbys, volumes
+from cube.statemachine.handlers.tasks import set_desired
+from cube.statemachine.handlers.volume_copies import (
+    keep_moved_copies,
+    put_data,
+    put_placeholder,
+    set_aside,
+)
+from cube.statemachine.handlers.volume_operations import replace_tasks, revive_slots
+
+
+def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> Outcome:
+    if isinstance(body, RelocateVolume):
+        return _start_afresh(draft, body) or volumes.relocate(draft, body)
+    if draft.node(body.node_id) is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.node_id}")
+    if isinstance(body, AdoptVolume):
+        return _adopt(draft, body)
+    for seen in body.seen:
+        _note_contents(draft, body.node_id, seen)
+    for written in body.written:
+        task = draft.task(written.task_id)
+        if task is not None and task.node_id == body.node_id and may_keep_data(draft.base, task):
+            _keep(draft, task, written)
+    return Done(changed=draft.storage is not draft.base.storage)
+
+
+def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
+    before, volume_set = (
+        draft.storage.data_of(node_id, seen.name),
+        set_of(draft.base, node_id, seen.name),
+    )
+    after = after_seeing(draft.base, before, seen.contents, draft.now_ms)
+    if volume_set is None or before.engine_name != seen.engine_name or after == before:
+        return
+    put_data(draft, after)
+    if after.may_be_empty and not before.may_be_empty:
+        # The task may have initialised a new database, which must not replace the old one.
+        standbys.set_copy_aside(draft, node_id, seen.name)
+    if before.missing_since_ms and not after.missing_since_ms:
+        revive_slots(draft, volume_set, StopReason.VOLUME_RESTORED)
+    if before.missing_since_ms != after.missing_since_ms:
+        kind = "volume_missing" if after.missing_since_ms else "volume_found"
+        announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")
+
+
+def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
+    """Give up the missing data of a job's volume. Return None if that is not what `body` asks."""
+    old = draft.storage.data_of(body.node_id, body.name)
+    volume_set = set_or_alone(draft.base, body.node_id, body.name)
+    is_used = any(
+        record.name == body.name and not (record.is_retired or record.lost_with)
+        for record in volume_set.records
+    )
+    if body.to or not old.missing_since_ms or not is_used:
+        return None
+    if any(operation.uses(body.node_id, body.name) for operation in draft.storage.active()):
+        why = f"volume {body.name} is being copied; wait, or run `cube volume cancel {body.name}`"
+        return Rejected(RejectReason.REFUSED, why)
+    keep_moved_copies(draft, body.name)
+    _set_aside(draft, old)
+    standbys.set_copy_aside(draft, body.node_id, body.name)
+    put_placeholder(draft, body.node_id, body.name, f"{draft.index}")
+    replace_tasks(draft, volume_set, StopReason.VOLUME_RESTORED)
+    return Done()
+
+
+def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
+    """Make the volume part of the task's slot, or set it aside if the slot has moved on."""
+    job, group = draft.base.jobs[task.job_id], draft.base.group_of(task)
+    assert group is not None, "checked by may_keep_data"
+    is_known = draft.storage.is_adopted(written.engine_name, task.node_id)
+    if is_known or not _is_valid(written) or not keeps_volume_at(group, written.target):
+        return
+    records = [one for one in draft.volumes_under(job.id) if one.group == task.group]
+    slot = task.slot
+    if job.spec.is_everywhere(group):  # its slots change nodes, so number the nodes instead
+        slots = {one.node_id: one.slot for one in records}
+        slot = slots.get(task.node_id, max(slots.values(), default=-1) + 1)
+    kept = [one for one in records if one.slot == slot and one.target]
+    others = [
+        other
+        for other in draft.tasks_of_group(job.id, task.group)
+        if other.slot == task.slot and other.id != task.id and not other.ended
+    ]
+    is_younger = any(other.fence < task.fence for other in others)
+    if is_younger and task.live:
+        return  # the task that it replaces may still write; the node reports again after its end
+    record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
+    rivals = [one for one in kept if one.target == written.target or one.node_id != task.node_id]
+    was_replaced = task.state is TaskState.LOST and task.desired is not Desired.RUN
+    if rivals or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:
+        name = next((one.name for one in rivals if one.target == written.target), record.name)
+        _set_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
+    elif len(kept) < MOUNTS_MAX:
+        _put(draft, msgspec.structs.replace(record, job_id=job.id), written.engine_name)
+        for other in others:  # it was started without this data
+            set_desired(draft, other, Desired.STOP, StopReason.VOLUME_MOVED)
+        draft.put_job(job, "volume_kept")
+
+
+# The slot's other volumes have been replaced, so what such a task wrote no longer matches them.
+_LEFT_BEHIND = (StopReason.VOLUME_MOVED, StopReason.VOLUME_RESTORED, StopReason.VOLUME_FAILED_OVER)
+
+
+def _is_valid(volume: WrittenVolume | AdoptVolume) -> bool:
+    target = volume.target
+    is_path = target.startswith("/") and target.isprintable() and len(target) <= TARGET_CHARS_MAX
+    return is_path and ANONYMOUS_NAME.fullmatch(volume.engine_name) is not None
+
+
+def _new_record(
+    draft: Draft, node_id: NodeId, job: str, group: str, slot: int, of: WrittenVolume | AdoptVolume
+) -> Volume:
+    """Return a retired record for an anonymous volume, with a name that nothing else uses.
+
+    An image chooses its paths, and must not be able to reach another volume by its name.
+    """
+    name = anonymous_name(job, group, slot, of.target)
+    key, app = NameKind.VOLUME.of(name), owner_of(draft.apps, NameKind.JOB.of(job))
+    if (
+        records_named(draft.base, name)
+        or draft.storage.data_of(node_id, name).must_exist
+        or owner_of(draft.apps, key) not in ("", app)
+        or any(key in names_in(other.spec) for other in draft.base.jobs.values())
+    ):
+        name += f"-{id_from_seed(of.engine_name)}"
+    return Volume(
+        name=name,
+        node_id=node_id,
+        job_id=retired_id(job),
+        job=job,
+        group=group,
+        slot=slot,
+        created_at_ms=draft.now_ms,
+        target=of.target,
+    )
+
+
+def _adopted(draft: Draft, node_id: NodeId, name: str, engine_name: str) -> VolumeData:
+    series, copy_id = f"{node_id}.{draft.index}", ADOPTED + engine_name
+    return VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id, must_exist=True)
+
+
+def _put(draft: Draft, record: Volume, engine_name: str) -> None:
+    draft.put_volume(record)
+    put_data(draft, _adopted(draft, record.node_id, record.name, engine_name))
+    apps.own_volume(draft, record.job, record.name)
+
+
+def _set_aside(draft: Draft, data: VolumeData) -> None:
+    copy = SetAsideCopy(
+        node_id=data.node_id,
+        name=data.name,
+        copy_id=data.copy_id,
+        replaced_by=OperationKind.RESTORE,
+        at_ms=draft.now_ms,
+    )
+    set_aside(draft, copy)
+    announce(
+        draft, "volume_set_aside", copy.reference, f"on {draft.base.name_of_node(data.node_id)}"
+    )
+
+
+def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
+    name, state = body.engine_name, draft.base
+    if state.storage.is_adopted(name, body.node_id):
+        return Done(changed=False)
+    if is_copy_name(name) or body.slot < 0 or (body.target and not _is_valid(body)):
+        return Rejected(RejectReason.INVALID, f"volume {name} cannot be adopted")
+    if body.target:
+        _put(draft, _new_record(draft, body.node_id, body.job, body.group, body.slot, body), name)
+    elif state.storage.data_of(body.node_id, name).copy_id:
+        node = state.name_of_node(body.node_id)
+        return Rejected(RejectReason.REFUSED, f"node {node} has another volume {name}")
+    elif len(unassigned_copies(state)) >= UNASSIGNED_MAX:
+        return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} volumes belong to no job")
+    else:
+        put_data(draft, _adopted(draft, body.node_id, name, name))
+        volumes.prune_copies(draft)
+    announce(draft, "volume_adopted", name, f"on {state.name_of_node(body.node_id)}")
+    return Done()
