@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, field
 
 from cube.model.errors import VolumeFailed
-from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
+from cube.model.views.volumes import ComposeVolume
+from cube.ports.volumes import CopyProgress, VolumeArchive, VolumeSnapshot, VolumeUsage
 
 
 @dataclass
@@ -24,6 +27,9 @@ class FakeLocalVolumes:
     repository_failure: VolumeFailed | None = None
     hanging: set[str] = field(default_factory=set)
     can_clean_up: asyncio.Event | None = None
+    left_by_compose: list[ComposeVolume] = field(default_factory=list)
+    archive: bytes = b""
+    uploads: dict[str, bytes] = field(default_factory=dict)  # by operation id
 
     async def _hang(self) -> None:
         try:
@@ -42,6 +48,21 @@ class FakeLocalVolumes:
 
     def progress(self, operation_id: str) -> CopyProgress | None:
         return self.copied
+
+    async def compose_volumes(self, project: str, names: Collection[str]) -> list[ComposeVolume]:
+        return [
+            one for one in self.left_by_compose if (project if one.target else one.name in names)
+        ]
+
+    @contextlib.asynccontextmanager
+    async def export(self, name: str, engine_name: str) -> AsyncIterator[VolumeArchive]:
+        async def chunks() -> AsyncIterator[bytes]:
+            yield self.archive
+
+        yield VolumeArchive(len(self.archive), chunks())
+
+    async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
+        self.uploads[operation_id] = b"".join([chunk async for chunk in chunks])
 
     async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
         if name in self.hanging:

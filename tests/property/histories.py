@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from cube.model import commands as c
 from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
 from cube.model.cluster import ClusterState, NodeFacts
+from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
 from cube.model.findings import Finding, FindingCode
@@ -36,7 +37,7 @@ from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.notifications import SendError, SendFailure
 from cube.model.resources import Resources
-from cube.model.restarts import AnnounceRestart
+from cube.model.restarts import AnnounceRestart, AnnounceShutdown, ShutdownStep
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.join_tokens import join_token_id
 from cube.model.security.rotation import ResealedValue, RotationPhase
@@ -56,6 +57,8 @@ GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
 VOLUMES = st.sampled_from(["u", "v", "data"])
 OPERATIONS = st.sampled_from(["first1", "second", "third3", "no"])
+ANONYMOUS = st.sampled_from([digit * 64 for digit in "12345"])
+TARGETS = st.sampled_from(["/var/lib", "/var/lib", "/var-lib", "/u", "/u/inner", "no"])
 TASK_POOL_SEEDS = 3
 MESH = Mesh(MeshKind.KERNEL, "key", 7703, 1420)
 NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
@@ -418,7 +421,22 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([None, v.VolumeFailure(v.FailureCode.CANCELLED)]),
             st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
         ),
-        st.builds(v.ForgetVolumeCopy, NODES, VOLUMES),
+        st.builds(v.ForgetVolumeCopy, NODES, VOLUMES | ANONYMOUS),
+        st.builds(
+            ReportVolumes,
+            NODES,
+            st.tuples(st.builds(WrittenVolume, task_ids(), TARGETS, ANONYMOUS)),
+            st.tuples(st.builds(SeenVolume, VOLUMES, VOLUMES, st.sampled_from(v.Contents))),
+        ),
+        st.builds(
+            AdoptVolume,
+            node_id=NODES,
+            engine_name=VOLUMES | ANONYMOUS,
+            job=NAMES,
+            group=GROUPS,
+            slot=st.integers(-1, 1),
+            target=st.just("") | TARGETS,
+        ),
         st.builds(
             sb.AssignStandby, id=OPERATIONS, source=NODES, target=NODES, names=st.tuples(VOLUMES)
         ),
@@ -594,6 +612,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.RegisterNode, node_facts()),
         st.builds(c.SetNodeStatus, term, NODES, st.sampled_from(NodeStatus), st.just("")),
         st.builds(AnnounceRestart, NODES, st.sampled_from([0, 1_000, 60_000])),
+        st.builds(AnnounceShutdown, NODES, st.sampled_from(ShutdownStep), st.tuples(task_ids())),
         st.builds(c.SetEligibility, NODES, st.booleans()),
         st.builds(c.SetDrain, NODES, st.none() | st.integers(-1, 10)),
         st.builds(

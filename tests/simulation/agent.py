@@ -214,12 +214,8 @@ class Agent:
 
     async def end(self) -> None:
         """Shut down as if SIGTERM had been received: announce the restart and hand over leadership."""
-
-        async def is_host_ending() -> bool:
-            return False
-
         if self.view.joined() is None:
-            await announce_restart(self.view, RESTART_GRACE_MS, is_host_ending)
+            await announce_restart(self.view, RESTART_GRACE_MS)
             await self.node.log.stop()
 
     def new_id(self) -> str:

@@ -22,15 +22,17 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExp
 from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.images.repository import Blob, PushedImage
-from cube.model.launch import LogChunk
+from cube.model.launch import DriverInfo, LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import (
+    ARCHIVE_TYPE,
     AdvanceVolumeOperation,
     OperationStep,
     VolumeSettings,
     engine_name,
 )
+from cube.model.views.volumes import ComposeVolume
 from cube.ports.log import Progress
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.fakes.failures import failure
@@ -164,7 +166,13 @@ STORY: list[Any] = [
     ("GET", "/v1/volumes/blog_db/move?node=n2"), ("POST", "/v1/volumes/blog_db/move", {"node": "n2"}),
     lambda api: with_lost_home(api), ("GET", "/v1/volumes/mail_db/failover"),
     ("POST", "/v1/volumes/mail_db/failover"), lambda api: finish_failover(api.world),
-    ("POST", "/v1/volumes/mail_db/ack"),
+    ("POST", "/v1/volumes/mail_db/ack"), ("GET", "/v1/volumes/mail_db/import?size=50331648"),
+    ("POST", "/v1/volumes/mail_db/import", {"replace": True}),
+    ("POST", "/v1/volume-operations/{made}/archive"), lambda api: finish_import(api),
+    ("GET", "/v1/volumes/mail_db/undo"), ("POST", "/v1/volumes/mail_db/undo"),
+    lambda api: with_compose_volume(api),
+    ("GET", "/v1/nodes/n1/compose-volumes?project=chat&volumes=chat_db"),
+    ("POST", "/v1/nodes/n1/compose-volumes", {"job": "chat", "name": "chat_db"}),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),
@@ -228,6 +236,19 @@ def finish_restore(api: Served) -> None:
     api.world.do(AdvanceVolumeOperation(operation.id, OperationStep.DONE))
     assert isinstance(api.shared.volumes, FakeLocalVolumes)
     api.shared.volumes.sizes[engine_name("blog_db", operation.id)] = 48 << 20
+
+
+def finish_import(api: Served) -> None:
+    api.world.do(
+        AdvanceVolumeOperation(api.world.state.storage.active()[-1].id, OperationStep.DONE)
+    )
+
+
+def with_compose_volume(api: Served) -> None:
+    known = api.world.state.nodes[api.cluster.node_id()].facts
+    drivers = known.drivers | {"docker": DriverInfo("docker", True, attributes={"version": "28"})}
+    api.world.do(c.RegisterNode(msgspec.structs.replace(known, drivers=drivers)))
+    api.shared.volumes = FakeLocalVolumes(left_by_compose=[ComposeVolume(name="chat_db")])
 
 
 def with_volumes(api: Served) -> None:
@@ -312,7 +333,7 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
                 second = await stack.enter_async_context(served(world, "n2"))
                 second.shared.volumes = FakeLocalVolumes()
             example = await ask(api, f"step-{number}", method, path, *body)
-            if path.endswith(("tokens", "codes", "/backup")):
+            if path.endswith(("tokens", "codes", "/backup", "/import")):
                 created_id = example["answer"].get("id") or example["answer"].get("code", "")
             examples.setdefault(operation(method, path), example)
         # the examples for these operations contain random secrets
@@ -328,6 +349,8 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
 async def ask(api: Served, key: str, method: str, path: str, *body: Any) -> dict[str, Any]:
     headers = bearer(IDS["operator"]) | {"Idempotency-Key": key}
     sent = {"json": body[0]} if body else {}
+    if path.endswith("/archive"):
+        headers["Content-Type"], sent = ARCHIVE_TYPE, {"data": bytes(1024)}
     async with api.client.request(method, path, headers=headers, **sent) as response:
         data = await response.read()
         assert response.status < 300, (method, path, response.status, data)

@@ -32,6 +32,7 @@ PATH_PARAMETER_PATTERN = r"/([\w-]+)/{(\w+)"
 # the OpenAPI document itself.
 OPERATIONS_WITHOUT_EXAMPLES = {
     "save_state",
+    "export_volume",
     "forward_port",
     "open_exec",
     "show_config_value",

@@ -161,14 +161,6 @@ def test_messages_show_the_time_remaining_in_a_planned_restart() -> None:
 # Behavior of the restarting node
 
 
-async def never() -> bool:
-    return False
-
-
-async def always() -> bool:
-    return True
-
-
 def announced(cluster: FakeCluster) -> list[int]:
     return [body.within_ms for body in cluster.proposed if isinstance(body, AnnounceRestart)]
 
@@ -181,12 +173,12 @@ def test_node_announces_a_shorter_restart_deadline_when_it_runs_a_task_with_a_le
     async def main() -> None:
         world = World()
         cluster = FakeCluster(world)
-        await announce_restart(cluster, MINUTE_MS, never)
+        await announce_restart(cluster, MINUTE_MS)
         world.do(c.RegisterNode(world.state.nodes[cluster.id].facts))
         world.do(c.SetNodeStatus(TERM, cluster.id, NodeStatus.READY))
         world.submit(leased())
         world.assign("one", "web", [0])
-        await announce_restart(cluster, MINUTE_MS, never)
+        await announce_restart(cluster, MINUTE_MS)
         assert announced(cluster) == [MINUTE_MS, 42_400]
 
     run_virtual(main())
@@ -195,10 +187,9 @@ def test_node_announces_a_shorter_restart_deadline_when_it_runs_a_task_with_a_le
 def test_restart_is_not_announced_when_node_cannot_keep_its_tasks() -> None:
     async def main() -> None:
         cluster = FakeCluster(World())
-        await announce_restart(cluster, MINUTE_MS, always)
-        await announce_restart(cluster, 0, never)
+        await announce_restart(cluster, 0)
         cluster.world.do(c.SetDrain(cluster.id, MINUTE_MS))
-        await announce_restart(cluster, MINUTE_MS, never)
+        await announce_restart(cluster, MINUTE_MS)
         assert cluster.proposed == []
 
     run_virtual(main())
@@ -208,9 +199,9 @@ def test_restart_announcement_does_not_block_shutdown_without_a_leader() -> None
     async def main() -> None:
         cluster = FakeCluster(World())
         cluster.injected_error = Unavailable("no leader")
-        await announce_restart(cluster, MINUTE_MS, never)
+        await announce_restart(cluster, MINUTE_MS)
         cluster.propose = lambda *_, **__: asyncio.sleep(1_000)  # type: ignore[method-assign, assignment]
         async with asyncio.timeout(2 * ANNOUNCE_TIMEOUT_S):
-            await announce_restart(cluster, MINUTE_MS, never)
+            await announce_restart(cluster, MINUTE_MS)
 
     run_virtual(main())

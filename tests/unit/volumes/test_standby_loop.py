@@ -14,10 +14,11 @@ from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected
-from cube.model.storage.operations import FailureCode, OperationKind, StartVolumeOperation
+from cube.model.storage.operations import Contents, FailureCode, OperationKind, StartVolumeOperation
 from cube.model.storage.standbys import AssignStandby, EndStandby, RecordStandbyRound, Standby
 from cube.model.task import Task
-from cube.model.volume_sets import launch_copies, may_freeze
+from cube.model.volume_contents import launch_copies
+from cube.model.volume_sets import may_freeze
 from cube.ports.cluster import Proposed
 from cube.ports.standbys import RoundResult
 from cube.volumes.standby_loop import StandbyLoop
@@ -168,15 +169,16 @@ async def test_rounds_stop_and_release_their_tools(event: str) -> None:
 async def test_empty_volume_does_not_replace_the_good_copy() -> None:
     rounds = Rounds()
     state = rounds.machine.state
-    assert launch_copies(state, rounds.home, ["db"]) == {}
+    task = state.tasks_of_node(rounds.home)[0]
+    assert launch_copies(state, task) == {}
     assert all(may_freeze(state, task) for task in state.tasks.values())
     await asyncio.sleep(5)
     rounds.source.volumes["db"] = {}
     await asyncio.sleep(60)
     assert rounds.good == FIRST
     assert rounds.standby.failure == VolumeFailed(FailureCode.NO_DATA, "db").failure
-    copies = launch_copies(rounds.machine.state, rounds.home, ["db"])
-    assert copies == {"db": LaunchCopy("db", must_exist=True)}
+    copies = launch_copies(rounds.machine.state, task)
+    assert copies == {"db": LaunchCopy("db", expected=Contents.EMPTY)}
 
 
 @virtual
