@@ -19,9 +19,10 @@ from cube.model.storage.operations import (
     VolumeSettings,
 )
 from cube.model.units import format_time
-from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
+from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.dashboard import sample
 from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
+from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.volume_operations import assign_standby, finish_failover, record_round
 
 pytestmark = [pytest.mark.root]
@@ -30,30 +31,15 @@ MIB = 1 << 20
 OLD, NEW = "a" * 64, "b" * 64
 
 
-class Volumes:
-    """A fake LocalVolumes with two backups of shop_db. It reports every operation as 25% done."""
-
-    def __init__(self, world: sample.Sample) -> None:
-        series = {"shop_db": str(world.node("off-1"))}
-        self._snapshots = [
-            VolumeSnapshot(id=id_, at_ms=world.now_ms - hours * HOUR_MS, series=series)
-            for id_, hours in ((OLD, 5), (NEW, 3))
-        ]
-
-    async def usage(self, engine_name: str) -> VolumeUsage:
-        return VolumeUsage(400 * MIB, 10)
-
-    async def free_bytes(self) -> int:
-        return sample.GIB
-
-    def progress(self, operation_id: str) -> CopyProgress:
-        return CopyProgress(100 * MIB, 400 * MIB)
-
-    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
-        return [one for one in self._snapshots if name in one.series]
-
-    async def check_repository(self, address: str) -> str:
-        return "1d"
+def fake_volumes(world: sample.Sample) -> FakeLocalVolumes:
+    """Return a node's volumes with two backups of shop_db. Every operation is 25% done."""
+    series = {"shop_db": str(world.node("off-1"))}
+    backups = [
+        VolumeSnapshot(id=id_, at_ms=world.now_ms - hours * HOUR_MS, series=series)
+        for id_, hours in ((OLD, 5), (NEW, 3))
+    ]
+    copied = CopyProgress(100 * MIB, 400 * MIB)
+    return FakeLocalVolumes({"shop_db": 400 * MIB}, sample.GIB, copied, backups)
 
 
 def shop() -> sample.Sample:
@@ -74,7 +60,7 @@ async def test_user_can_back_up_move_and_restore_a_volume_from_the_dashboard(
         open_dashboard(world, tmp_path) as (api, browser),
         node_for(browser, world, "off-2") as other,
     ):
-        api.shared.volumes = other.shared.volumes = Volumes(world)
+        api.shared.volumes = other.shared.volumes = fake_volumes(world)
         page = await browser.open(f"http://{api.address}/ui/volumes")
         volumes = page.locator("section", has=page.locator("#volumes"))
         operations = page.locator("section", has=page.locator("#operations"))
@@ -137,7 +123,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
     assert standby.copy is not None
     second = format_time(standby.copy.at_ms)
     async with open_dashboard(world, tmp_path) as (api, browser):
-        api.shared.volumes = Volumes(world)
+        api.shared.volumes = fake_volumes(world)
         page = await browser.open(f"http://{api.address}/ui/volumes")
         volumes = page.locator("section", has=page.locator("#volumes"))
         failovers = page.locator("section", has=page.locator("#failovers"))

@@ -41,12 +41,9 @@ def back_up(cluster: Cluster, name: str) -> Outcome:
 
 
 def next_after(cluster: Cluster, minutes: int) -> tuple[str, ...]:
-    """Return the names of the volumes that would be backed up next, `minutes` from now.
-
-    The backup of shop-1 is assumed to still be running its `before` command.
-    """
+    """Return the names of the volumes that would be backed up next, `minutes` from now."""
     now_ms = cluster.now_ms + minutes * MINUTE_MS
-    due = next_backup(cluster.state, cluster.node("a"), now_ms, {"backupshop1"})
+    due = next_backup(cluster.state, cluster.node("a"), now_ms)
     return () if due is None else due.names
 
 
@@ -56,10 +53,10 @@ def test_slow_before_command_delays_only_the_backups_of_its_own_application() ->
     assert (next_after(cluster, 0), next_after(cluster, 2)) == ((), ("wiki",))
 
 
-def test_backups_without_a_before_command_run_one_at_a_time() -> None:
+def test_backups_run_one_at_a_time_until_one_has_had_its_turn() -> None:
     cluster = with_jobs((), ("blog", "wiki"))
     assert back_up(cluster, "blog") == Done()
-    assert next_after(cluster, 60) == ()
+    assert (next_after(cluster, 0), next_after(cluster, 60)) == ((), ("wiki",))
 
 
 def test_application_cannot_fill_the_list_of_operations_with_backups_on_one_node() -> None:

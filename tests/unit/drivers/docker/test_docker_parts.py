@@ -559,11 +559,11 @@ def test_start_retries_while_container_name_is_temporarily_in_use(
     monkeypatch.setattr(containers, "NAME_RETRY_S", 0.0)
     engine = NameConflictEngine(busy_for=3)
     client = cast("docker.APIClient", engine)
-    observation = containers.start(client, MARKS, LAUNCH, {}, is_first=True)
+    observation = containers.start(client, MARKS, LAUNCH, {})
     assert (observation.state, engine.started) == (RunState.RUNNING, ["abc"])
     client = cast("docker.APIClient", NameConflictEngine(busy_for=999))
     with pytest.raises(DriverFailed) as failed:
-        containers.start(client, MARKS, LAUNCH, {}, is_first=True)
+        containers.start(client, MARKS, LAUNCH, {})
     assert (failed.value.code, failed.value.transient) == ("engine_busy", True)
 
 
