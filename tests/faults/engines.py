@@ -53,11 +53,16 @@ class HostsWithEngines(Hosts):
         start = ["scripts/test-engine", "start", str(self._home(number)), "--net", "none", *args]
         _script(start, super().wrap(number, []))
 
-    def kill_engine(self, number: int) -> None:
+    def kill_engine(self, number: int, sent: signal.Signals = signal.SIGKILL) -> None:
         """Kill the host's Docker Engine but leave its containers running."""
         pid = int((self._home(number) / "docker.pid").read_text())
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pid, sent)
         wait_for("the engine has ended", lambda: not Path(f"/proc/{pid}").exists())
+
+    def restart_engine(self, number: int) -> None:
+        """Restart the engine as systemd would. From then on, its containers stop when it does."""
+        self.kill_engine(number, signal.SIGTERM)
+        self.start_engine(number, "--no-live-restore")
 
     def add_volumes_disk(self, number: int, megabytes: int) -> Disk:
         """Put the host's Docker volumes on a new disk, which close() removes."""
