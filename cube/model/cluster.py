@@ -327,10 +327,19 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     def same_container(self, group: str, version: int, other: int) -> bool:
         """Return True if the group's tasks can move between the two versions without a restart."""
-        if version == other:
-            return True
+        return version == other or (
+            not self.was_restarted(version, other) and self.same_but_restarted(group, version, other)
+        )
+
+    def was_restarted(self, version: int, other: int) -> bool:
+        """Return True if `cube restart` separates the two versions."""
         old, new = self.entry_of(version), self.entry_of(other)
-        if old is None or new is None or old.generation != new.generation:
+        return old is not None and new is not None and old.generation != new.generation
+
+    def same_but_restarted(self, group: str, version: int, other: int) -> bool:
+        """Return True if the group's containers are alike in the two versions."""
+        old, new = self.entry_of(version), self.entry_of(other)
+        if old is None or new is None:
             return False
         old_group, new_group = old.spec.groups.get(group), new.spec.groups.get(group)
         if old_group is None or new_group is None or not same_container(old_group, new_group):

@@ -86,7 +86,7 @@ def may_keep_data(state: ClusterState, task: Task) -> bool:
 
 def resumed_by(state: ClusterState, task: Task) -> TaskId:
     """Return the stopped task on the same node that this one carries on from, or ""."""
-    if task.attempt > 1 or not task.placed_reason or not may_keep_data(state, task):
+    if not task.placed_reason or not may_keep_data(state, task):
         return TaskId("")
     slot = task.job_id, task.group, task.slot
     earlier = [
@@ -102,9 +102,14 @@ def resumed_by(state: ClusterState, task: Task) -> TaskId:
 
 def is_resumable(job: Job, task: Task, version: int) -> bool:
     """Return True if the slot's next task should get the files in this ended task's container."""
-    was_paused = task.stop_reason is StopReason.JOB_STOPPED or task.reason == PARTITIONED
-    has_container = task.driver == DriverName.DOCKER and bool(task.handle)
-    return was_paused and has_container and job.same_container(task.group, task.version, version)
+    was_paused = (
+        task.stop_reason is StopReason.JOB_STOPPED
+        or task.reason == PARTITIONED
+        or job.was_restarted(task.version, version)
+    )
+    has_container = task.driver == DriverName.DOCKER and (bool(task.handle) or task.attempt > 1)
+    is_alike = job.same_but_restarted(task.group, task.version, version)
+    return task.ended and was_paused and has_container and is_alike
 
 
 def expected_contents(state: ClusterState, node_id: NodeId, name: str) -> Contents:

@@ -153,7 +153,7 @@ def _pinned(
 
 
 def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None:
-    """Start a stopped job's tasks where their old containers are, if those nodes can take them."""
+    """Place stopped or restarted tasks where their old containers are, if those nodes can take them."""
     requests = []
     for request in draft.requests:
         homes = _container_homes(draft, request, by_group.get(request.group, ()))

@@ -11,12 +11,12 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import TaskReport
+from cube.model.commands import RaiseLevel, TaskReport
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import MOUNTS_MAX, DriverName
-from cube.model.levels import SINCE
+from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.volume_contents import after_seeing, may_keep_data, mounted_by
@@ -28,6 +28,7 @@ from cube.ports.volumes import VolumeInspector
 POLL_S_MIN, POLL_S_MAX = 0.5, 3.0  # the interval doubles from the moment when a task starts
 REST_FACTOR = 10  # a look at large volumes is followed by a pause this many times as long
 REST_S_MAX = 60.0
+LEVEL = SINCE[ReportVolumes.__name__]
 
 _log = logging.getLogger(__name__)
 
@@ -82,10 +83,11 @@ class VolumeWatch:
     def undecided(self) -> list[Task]:
         """Return the tasks that may still write to an anonymous volume for the first time."""
         state = self._states.state
-        return [one for one in state.tasks_of_node(self._node_id) if self._is_undecided(state, one)]
+        tasks = state.tasks_of_node(self._node_id)
+        return [one for one in tasks if not one.released and self._is_undecided(state, one)]
 
     def _is_undecided(self, state: ClusterState, task: Task) -> bool:
-        is_open = not task.released and (task.id, task.attempt) not in self._settled
+        is_open = (task.id, task.attempt) not in self._settled
         return is_open and task.driver == DriverName.DOCKER and may_keep_data(state, task)
 
     async def look(self, only: Container[TaskId] | None = None) -> None:
@@ -93,12 +95,17 @@ class VolumeWatch:
 
         `only` limits the tasks whose anonymous volumes are examined.
         """
-        if self._driver is None or self._states.state.level < SINCE[ReportVolumes.__name__]:
+        if self._driver is None or not _can_reach_level(self._states.state):
             return
         async with self._looking:
             state = self._states.state
             try:
                 written = await self._written(self._driver, only)
+                if state.level < LEVEL:
+                    if not written:
+                        return
+                    # An update would lose this data, which matters more than the way back.
+                    await self._propose(RaiseLevel(LEVEL), actor=f"node:{self._node_id}")
                 report = ReportVolumes(self._node_id, written, await self._seen(self._driver))
             except DriverFailed as failure:
                 _log.debug("volumes_not_examined code=%s", failure.code)
@@ -112,17 +119,24 @@ class VolumeWatch:
     async def _written(
         self, driver: VolumeInspector, only: Container[TaskId] | None
     ) -> tuple[WrittenVolume, ...]:
-        tasks = {one.id: one for one in self.undecided() if only is None or one.id in only}
-        found = await driver.anonymous_volumes(tasks) if tasks else {}
-        self._settled |= {(id_, tasks[id_].attempt) for id_, left in found.items() if not left}
-        on_node = self._states.state.tasks_of_node(self._node_id)
+        """Return the written volumes, newest task first, so that a slot keeps its newest data.
+
+        A task that has ended counts too, because it may have done so before an upgrade.
+        """
+        state = self._states.state
+        on_node = sorted(state.tasks_of_node(self._node_id), key=lambda task: -task.fence)
+        tasks = [one for one in on_node if self._is_undecided(state, one)]
+        tasks = [one for one in tasks if only is None or one.id in only]
+        found = await driver.anonymous_volumes({one.id for one in tasks}) if tasks else {}
+        written: list[WrittenVolume] = []
+        for task in tasks:
+            volumes = found.get(task.id)
+            new = [one for one in volumes or () if one.is_written][:MOUNTS_MAX]
+            written += [WrittenVolume(task.id, one.target, one.engine_name) for one in new]
+            if volumes == [] or (task.released and not new):
+                self._settled.add((task.id, task.attempt))
         self._settled &= {(task.id, task.attempt) for task in on_node}
-        return tuple(
-            WrittenVolume(task_id, volume.target, volume.engine_name)
-            for task_id, volumes in found.items()
-            for volume in volumes[:MOUNTS_MAX]
-            if volume.is_written
-        )
+        return tuple(written)
 
     async def _seen(self, driver: VolumeInspector) -> tuple[SeenVolume, ...]:
         state = self._states.state
@@ -137,3 +151,7 @@ class VolumeWatch:
             if data.engine_name in found
             and after_seeing(state, data, found[data.engine_name], self._clock.now_ms()) != data
         )
+
+
+def _can_reach_level(state: ClusterState) -> bool:
+    return state.level >= LEVEL or not (state.settings.hold_level or behind(state, LEVEL))

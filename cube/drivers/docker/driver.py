@@ -304,8 +304,8 @@ class DockerDriver:
         self, launch: Launch, session: Attachable | None, *, is_first: bool
     ) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
-        if launch.resumes:
-            image = await self._layer_of(launch.resumes) or image
+        if launch.resumes and launch.task_id not in self._attempts:
+            image = await self._with_files_of(launch.resumes, image)
         launch = await self._file_mounts.provide(
             self._engine, mesh.with_resolver(launch), image, facts
         )
@@ -336,12 +336,12 @@ class DockerDriver:
             seen = await self._engine.call(partial(start, endpoint=endpoint))
         return await self._ends.with_exit_cause(seen)
 
-    async def _layer_of(self, task_id: TaskId) -> str:
-        """Return an image with the files that an ended task left in its container, or ""."""
+    async def _with_files_of(self, task_id: TaskId, image: str) -> str:
+        """Return the image, extended by the files that an ended task left in its container."""
 
         def commit(client: Client) -> str:
             found = containers.listing(client, self._labels, task_id)
-            return layers.commit_layer(client, found[-1].id) if found else ""
+            return layers.commit_layer(client, found[-1].id, image) if found else image
 
         return await self._engine.call(commit, layers.COMMIT_TIMEOUT_MS)
 

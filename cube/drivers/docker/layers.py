@@ -18,24 +18,30 @@ from cube.drivers.docker.labels import Raw
 
 log = logging.getLogger(__name__)
 
-COMMENT = "the files of a stopped Cube task"
+COMMENT_PREFIX = "cube-files-on:"  # followed by the id of the job's own image
 LAYERS_MAX = 100  # the engine allows about 125
 COMMIT_TIMEOUT_MS = 600_000
 
 
-def commit_layer(client: Client, container_id: str) -> str:
-    """Return the id of an image with the container's files, or "" if its task changed none."""
+def commit_layer(client: Client, container_id: str, image: str) -> str:
+    """Return an image that adds the container's files to `image`.
+
+    Return `image` itself if there are no such files, or if the container ran another image.
+    """
     try:
         inspected = client.inspect_container(container_id)
-        image: Raw = client.inspect_image(inspected["Image"])  # type: ignore[no-untyped-call]
+        used, base_id = _inspect(client, inspected["Image"]), _inspect(client, image)["Id"]
+        comment = COMMENT_PREFIX + base_id
+        if used["Id"] != base_id and used.get("Comment") != comment:
+            return image
         if not _has_changes(client, inspected):
-            return image["Id"] if image.get("Comment") == COMMENT else ""
-        if len(image["RootFS"]["Layers"]) >= LAYERS_MAX:
+            return image if used["Id"] == base_id else used["Id"]
+        if len(used["RootFS"]["Layers"]) >= LAYERS_MAX:
             log.warning("container_files_dropped container=%s cause=layers", container_id[:12])
-            return ""
+            return image
         response = client.post(
             f"{client.base_url}/v{client.api_version}/commit",
-            params={"container": container_id, "comment": COMMENT},
+            params={"container": container_id, "comment": comment},
             json={},
             timeout=COMMIT_TIMEOUT_MS / 1000,
         )
@@ -43,7 +49,12 @@ def commit_layer(client: Client, container_id: str) -> str:
         return str(response.json()["Id"])
     except requests.HTTPError as error:
         log.warning("container_files_dropped container=%s cause=%r", container_id[:12], str(error))
-        return ""
+        return image
+
+
+def _inspect(client: Client, image: str) -> Raw:
+    inspected: Raw = client.inspect_image(image)  # type: ignore[no-untyped-call]
+    return inspected
 
 
 def _has_changes(client: Client, inspected: Raw) -> bool:
@@ -58,6 +69,6 @@ def remove_layer(client: Client, inspected: Raw) -> None:
     """Remove a deleted container's image if commit_layer() made it and nothing else needs it."""
     if str(inspected["Config"].get("Image")).startswith("sha256:"):
         with contextlib.suppress(docker.errors.APIError):
-            image: Raw = client.inspect_image(inspected["Image"])  # type: ignore[no-untyped-call]
-            if image.get("Comment") == COMMENT and not image.get("RepoTags"):
+            image = _inspect(client, inspected["Image"])
+            if image.get("Comment", "").startswith(COMMENT_PREFIX) and not image.get("RepoTags"):
                 client.remove_image(image["Id"])

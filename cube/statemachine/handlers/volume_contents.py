@@ -117,17 +117,15 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
         slots = {one.node_id: one.slot for one in records}
         slot = slots.get(task.node_id, max(slots.values(), default=-1) + 1)
     kept = [one for one in records if one.slot == slot and one.target]
-    others = [
-        other
-        for other in draft.tasks_of_group(job.id, task.group)
-        if other.slot == task.slot and other.id != task.id and not other.ended
-    ]
+    in_slot = [one for one in draft.tasks_of_group(job.id, task.group) if one.slot == task.slot]
+    others = [other for other in in_slot if other.id != task.id and not other.ended]
     is_younger = any(other.fence < task.fence for other in others)
     if is_younger and task.live:
         return  # the task that it replaces may still write; the node reports again after its end
     record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
     rivals = [one for one in kept if one.target == written.target or one.node_id != task.node_id]
     was_replaced = task.state is TaskState.LOST and task.desired is not Desired.RUN
+    was_replaced |= task.released and any(other.fence > task.fence for other in in_slot)
     if rivals or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:
         name = next((one.name for one in rivals if one.target == written.target), record.name)
         _set_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
