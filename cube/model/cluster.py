@@ -328,7 +328,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     def same_container(self, group: str, version: int, other: int) -> bool:
         """Return True if the group's tasks can move between the two versions without a restart."""
         return version == other or (
-            not self.was_restarted(version, other) and self.same_but_restarted(group, version, other)
+            not self.was_restarted(version, other)
+            and self.same_but_restarted(group, version, other)
         )
 
     def was_restarted(self, version: int, other: int) -> bool:

@@ -113,7 +113,9 @@ def generate_services(rng: random.Random, count: int, *, is_movable: bool) -> li
     kinds = [kind for kind in KINDS if kind != "absolute" or not is_movable]
     rng.shuffle(kinds)
     return [
-        Service(f"s{number}", sorted({*kinds[number::count], *rng.sample(kinds, rng.randint(0, 2))}))
+        Service(
+            f"s{number}", sorted({*kinds[number::count], *rng.sample(kinds, rng.randint(0, 2))})
+        )
         for number in range(count)
     ]
 
