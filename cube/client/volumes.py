@@ -112,7 +112,7 @@ class VolumeClient(BaseClient):
         with contextlib.suppress(OSError, http.client.HTTPException):
             _, connection, response = self._transport.forward(request)
             with contextlib.closing(connection):
-                if HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                if response.status != HTTPStatus.OK:
                     raise problem_of(Answer(response.status, {}, response.read(ANSWER_BYTES_MAX)))
 
     @contextlib.contextmanager

@@ -16,9 +16,9 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import StopReason
-from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with
+from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with, volumes_of
 from cube.model.task import Task
-from cube.model.volume_claims import unassigned_copies
+from cube.model.volume_claims import records_named, unassigned_copies
 from cube.model.volume_contents import (
     anonymous_volumes,
     is_resumable,
@@ -27,6 +27,8 @@ from cube.model.volume_contents import (
 )
 from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
+
+IMPORT_POLL_MS = 2_000  # the end of an import does not wake a job that has never had the volume
 
 
 def local_volumes(
@@ -92,12 +94,24 @@ def pin_to_volumes(draft: WorkDraft) -> None:
     A slot waits if no node is suitable. It also waits if it shares a new volume with another slot
     that is being placed in this plan, because that placement determines the volume's node.
     """
+    if arriving := draft.state.storage.arriving():
+        names = {name for _, name in arriving if not records_named(draft.state, name)}
+        draft.requests = [one for one in draft.requests if not _awaits_import(draft, one, names)]
     has_homes = draft.job.volumes_id in draft.state.volumes or bool(draft.state.storage.data)
     if has_homes or any(shared_by(request.spec) for request in draft.requests):
         claimed_volumes: set[str] = set()
         draft.requests = [
             part for request in draft.requests for part in _pinned(draft, request, claimed_volumes)
         ]
+
+
+def _awaits_import(draft: WorkDraft, request: PlacementRequest, names: set[str]) -> bool:
+    """Make the slots wait if they mount one of these new volumes, whose data is still arriving."""
+    if not (awaited := sorted(names.intersection(volumes_of(request.spec)))):
+        return False
+    draft.waiting.append(Waiting(request.group, request.slots, WaitCause.IMPORT, 0, awaited[0]))
+    draft.wake(draft.now_ms + IMPORT_POLL_MS)
+    return True
 
 
 def _pinned(

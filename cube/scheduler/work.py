@@ -60,6 +60,7 @@ class WaitCause(enum.StrEnum):
     ROLLOUT = "rollout"
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
+    IMPORT = "import"  # the data of a new volume is still arriving
     # the slots wait until another slot is placed, which determines the node of their shared volume
     SHARED = "shared"
     PARTNER = "partner"  # the slots share the network of a task that is not running

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.ports.volumes import VolumeDisk
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_WAIT_S = 60.0  # how long an import waits for its upload to begin
@@ -42,11 +42,23 @@ class ImportRunner:
             await asyncio.wait([upload.chunks], timeout=UPLOAD_WAIT_S)
             if not upload.chunks.done():
                 raise VolumeFailed(FailureCode.UPLOAD_BROKEN)
-            await self._disk().create(engine_name(name, id_), app_of_volume(operation.state, name))
-            await self._unpack(engine_name(name, id_), upload.chunks.result())
+            app = app_of_volume(operation.state, name)
+            await self._fill(engine_name(name, id_), app, upload.chunks.result())
         finally:
             self._waiting.pop(id_, None)
             upload.is_over.set()
+
+    async def _fill(self, copy: str, app: str, chunks: AsyncIterator[bytes]) -> None:
+        disk = self._disk()
+        free_bytes = await disk.free_bytes()
+        await disk.create(copy, app)
+        try:
+            await self._unpack(copy, _fitting(chunks, free_bytes))
+        except VolumeFailed:
+            # The cleanup loop waits for the log, which a node with a full disk cannot follow.
+            with contextlib.suppress(VolumeFailed):
+                await disk.remove(copy)
+            raise
 
     async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
         """Implement cube.ports.volumes.LocalVolumes.upload. An import takes only one upload."""
@@ -57,3 +69,13 @@ class ImportRunner:
         if upload := self._waiting.pop(operation_id, None):
             upload.chunks.set_result(chunks)
             await upload.is_over.wait()
+
+
+async def _fitting(chunks: AsyncIterator[bytes], free_bytes: int) -> AsyncIterator[bytes]:
+    """Pass on a stream of unknown size, but fail before it fills the disk that tasks depend on."""
+    size_bytes = 0
+    async for chunk in chunks:
+        size_bytes += len(chunk)
+        if space_needed_bytes(size_bytes) > free_bytes:
+            raise VolumeFailed(FailureCode.NO_SPACE, str(free_bytes))
+        yield chunk

@@ -82,11 +82,13 @@ def complete(
     assert operation.step is OperationStep.DONE, operation
 
 
-def assign_standby(machine: Machine, source: str, target: str, name: str = "data") -> Standby:
+def assign_standby(machine: Machine, source: str, target: str, *names: str) -> Standby:
     """Give a volume a standby that has no copy yet."""
     source_id, id_ = node_id(machine, source), f"standby{machine.state.index}"
     outcome = machine.do(
-        AssignStandby(id=id_, source=source_id, target=node_id(machine, target), names=(name,))
+        AssignStandby(
+            id=id_, source=source_id, target=node_id(machine, target), names=names or ("data",)
+        )
     )
     standby = machine.state.storage.standby(id_)
     assert standby is not None, outcome

@@ -223,7 +223,7 @@ def volume_undo(settings: Settings, name: str, yes: bool) -> None:
 @command("cancel")
 @volume_argument
 def volume_cancel(settings: Settings, name: str) -> None:
-    """Cancel a volume's move, backup, restore or failover. Its tasks keep their existing data."""
+    """Cancel a volume's move, backup, restore, import or failover. Its data is unchanged."""
     volume, _, node = name.partition("@")
     running = [
         operation

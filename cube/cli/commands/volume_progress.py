@@ -21,8 +21,10 @@ from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
 LOCKED = (
-    "the backup is waiting for a lock on the repository. Cube removes a stale lock after 30 minutes; "
-    "if no restic is using the repository, remove it now with: restic unlock --remove-all"
+    "the backup is waiting for a lock on the repository\n"
+    "  why: a check or a prune is running, perhaps Cube's weekly one, or was killed; "
+    "Cube removes a stale lock after 30 minutes\n"
+    "  try: restic unlock --remove-all    (only if no restic is using the repository)"
 )
 POLL_S = 0.2
 RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is in place

@@ -7,30 +7,46 @@ from __future__ import annotations
 
 import bz2
 import contextlib
+import errno
 import gzip
 import io
 import lzma
 import os
+import re
+import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
 import zlib
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import IO
 
-from cube.cli.exits import FAILED, CommandError
+from cube.cli.exits import USAGE, CommandError
 from cube.client.volumes import CHUNK_BYTES
+from cube.host.file_disk import sync_path
 from cube.model.storage.operations import GNU_TAR_OPTIONS
 
 STANDARD_STREAM = "-"
 BLOCK_BYTES = 512  # the unit of st_blocks
+ERRORS_BYTES_MAX = 16 << 10
 _READERS: dict[bytes, Callable[[IO[bytes]], io.BufferedIOBase]] = {
     b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file, mode="rb"),
     b"\xfd7zXZ": lzma.LZMAFile,
-    b"BZh9": bz2.BZ2File,
+    b"BZh[1-9]1AY&SY": bz2.BZ2File,
 }
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
+_GZIP_LEVEL = 6  # that of the gzip program; Python's default is several times slower
+
+Piece = tuple[bytes, int]  # a chunk of an archive, and how many bytes of its source have been read
+
+
+class Unreadable(Exception):
+    """Raised when the source of an import cannot be read. Its cause says why.
+
+    This is not an OSError, which would be mistaken for a broken connection.
+    """
 
 
 def is_directory(path: str) -> bool:
@@ -39,42 +55,70 @@ def is_directory(path: str) -> bool:
 
 
 def size_of(path: str) -> int:
-    """Return about how many bytes the path holds, or 0 if that is unknown. May raise OSError."""
-    if path == STANDARD_STREAM:
-        return 0
-    if not os.path.isdir(path):
-        return os.stat(path).st_size
+    """Return about how many bytes the path holds, or 0 if that is unknown. May raise Unreadable."""
 
     def fail(error: OSError) -> None:
         raise error
 
-    infos = (
-        os.lstat(os.path.join(top, name))
-        for top, _, names in os.walk(path, onerror=fail)
-        for name in names
-    )
-    return sum(info.st_blocks * BLOCK_BYTES // info.st_nlink for info in infos)
+    try:
+        if path == STANDARD_STREAM:
+            if sys.stdin.isatty():
+                raise OSError("standard input is a terminal")
+            return 0
+        if not os.path.isdir(path):
+            return os.stat(path).st_size
+        infos = (
+            os.lstat(os.path.join(top, name))
+            for top, _, names in os.walk(path, onerror=fail)
+            for name in names
+        )
+        return sum(info.st_blocks * BLOCK_BYTES // max(1, info.st_nlink) for info in infos)
+    except OSError as error:
+        raise Unreadable from error
 
 
-def read_archive(path: str) -> Generator[bytes, None, None]:
-    """Yield an uncompressed archive. Raise CommandError if any part of it cannot be read."""
+def counted(chunks: Iterable[bytes]) -> Iterator[Piece]:
+    done_bytes = 0
+    for chunk in chunks:
+        done_bytes += len(chunk)
+        yield chunk, done_bytes
+
+
+def read_archive(path: str) -> Generator[Piece, None, None]:
+    """Yield an uncompressed archive. Raise Unreadable if any part of it cannot be read."""
     try:
         with contextlib.ExitStack() as stack:
             if path != STANDARD_STREAM and os.path.isdir(path):
-                source: IO[bytes] | io.BufferedIOBase = stack.enter_context(_tar(path, packs=True))
-            else:
-                is_input = path == STANDARD_STREAM
-                file = stack.enter_context(
-                    open(0 if is_input else path, "rb", closefd=not is_input)
-                )
-                readers = [one for magic, one in _READERS.items() if file.peek().startswith(magic)]
-                source = stack.enter_context(readers[0](file)) if readers else file
-            while chunk := source.read(CHUNK_BYTES):
-                yield chunk
+                yield from counted(_chunks(stack.enter_context(_tar(path, packs=True))))
+                return
+            is_input = path == STANDARD_STREAM
+            name = sys.stdin.fileno() if is_input else path
+            file = stack.enter_context(open(name, "rb", closefd=not is_input))
+            readers = [one for magic, one in _READERS.items() if re.match(magic, file.peek())]
+            source = stack.enter_context(readers[0](file)) if readers else file
+            for chunk, done_bytes in counted(_chunks(source)):
+                yield chunk, file.tell() if file.seekable() else done_bytes
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-        raise CommandError(
-            FAILED, f"cannot read {path}", str(error), "the volume is unchanged"
-        ) from None
+        raise Unreadable from error
+
+
+def _chunks(source: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
+    return iter(lambda: source.read(CHUNK_BYTES), b"")
+
+
+@contextlib.contextmanager
+def explaining_read(volume: str, path: str) -> Iterator[None]:
+    """Convert Unreadable to a CommandError."""
+    try:
+        yield
+    except Unreadable as unreadable:
+        error = unreadable.__cause__
+        why, hint = "it is truncated" if isinstance(error, EOFError) else str(error), ""
+        if isinstance(error, OSError) and error.strerror:
+            why = error.strerror.lower()
+        if os.path.isdir(path) and os.strerror(errno.EACCES).lower() in why.lower():
+            hint = f"sudo tar -cS -C {shlex.quote(path)} . | cube volume import {volume} -"
+        raise CommandError(USAGE, f"cannot read {path}", why, hint) from None
 
 
 @contextlib.contextmanager
@@ -96,19 +140,29 @@ def writing_archive(path: str) -> Iterator[Callable[[bytes], object]]:
                 yield stack.enter_context(_tar(str(partial), packs=False)).write
             else:
                 partial.touch(0o600)
-                opener = gzip.open if path.endswith(_GZIP_SUFFIXES) else open
-                yield stack.enter_context(opener(partial, "wb")).write
-        os.sync()  # the user may delete the volume next
+                if path.endswith(_GZIP_SUFFIXES):
+                    yield stack.enter_context(gzip.open(partial, "wb", _GZIP_LEVEL)).write
+                else:
+                    yield stack.enter_context(partial.open("wb")).write
+        # Flush the copy, because the user may delete the volume next.
+        if is_directory(path):
+            os.sync()
+        else:
+            sync_path(partial)
         partial.replace(final)
 
 
 @contextlib.contextmanager
 def _tar(directory: str, *, packs: bool) -> Iterator[IO[bytes]]:
     """Run tar in the directory, and yield its end of the archive. Raise OSError if it fails."""
+    if shutil.which("tar") is None:
+        raise OSError("tar is not installed on this machine; it is needed for a directory")
     version = subprocess.run(["tar", "--version"], capture_output=True, check=False).stdout
     # The tar of macOS and the BSDs keeps attributes and holes without being asked.
-    options = [*GNU_TAR_OPTIONS, "--sparse"] if b"GNU" in version else ["--numeric-owner"]
-    options += ["-c", "--format=posix", "."] if packs else ["-xp"]
+    options = ["--numeric-owner"]
+    if b"GNU" in version:
+        options = [*GNU_TAR_OPTIONS, *(("--sparse", "--format=posix") if packs else ())]
+    options += ["-c", "."] if packs else ["-xp"]
     with (
         tempfile.TemporaryFile() as errors,
         subprocess.Popen(
@@ -126,4 +180,6 @@ def _tar(directory: str, *, packs: bool) -> Iterator[IO[bytes]]:
             yield stream
         if process.wait():
             errors.seek(0)
-            raise OSError(errors.readline().decode(errors="replace").strip() or "tar failed")
+            lines = errors.read(ERRORS_BYTES_MAX).decode(errors="replace").splitlines()
+            reasons = (line for line in lines if not line.endswith("socket ignored"))
+            raise OSError(next(reasons, "tar failed"))

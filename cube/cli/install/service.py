@@ -125,7 +125,8 @@ def _warn_of_missing_tools(config: Config) -> None:
     # Imported lazily, because it loads the Docker SDK.
     from cube.volumes.adapters import toolbox_image
 
-    if missing := [name for name in ("rsync", "restic") if not toolbox_image.find_program(name)]:
+    programs = ("rsync", "restic", "tar")
+    if missing := [name for name in programs if not toolbox_image.find_program(name)]:
         note(f"warning: moving and backing up volumes needs {' and '.join(missing)} on this host")
         note(f"  try: {sudo_prefix()}apt-get install {' '.join(missing)}")
 

@@ -62,12 +62,12 @@ _TEXTS = {
     FailureCode.TRANSFER: ("the copying failed: {detail}", "{again}"),
     FailureCode.BAD_ARCHIVE: (
         "the archive cannot be unpacked: {detail}",
-        "check it with tar -tf; it must be complete, with relative paths that have no ..",
+        "check it with tar -tvf; it must be complete, without device files, absolute paths or ..",
     ),
-    FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again} PATH"),
+    FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again}"),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
-        "raise the volume's pause_max in the job file, or back up at a quieter time",
+        "raise the volume's pause_max in the job file, or try again at a quieter time",
     ),
     FailureCode.BEFORE_FAILED: (
         "the volume's before command failed ({detail})",
@@ -133,7 +133,8 @@ def describe_failure(
     `name` is the volume's name, and `node` is the name of the target node. `options` is appended to
     the suggested retry command.
     """
-    again = f"cube volume {kind.value} {name}" + (f" {node}" if kind is OperationKind.MOVE else "")
+    last = {OperationKind.MOVE: f" {node}", OperationKind.IMPORT: " PATH"}.get(kind, "")
+    again = f"cube volume {kind.value} {name}{last}"
     values = {"name": name, "node": node, "again": again + options, "detail": _detail(failure)}
     why, hint = _TEXTS[failure.code]
     return FailureView(
@@ -142,6 +143,14 @@ def describe_failure(
         why=why.format_map(values),
         hint=hint.format_map(values),
     )
+
+
+def describe_export_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
+    """Return why an export from `node` failed, and what to do about it."""
+    again = f"cube volume export {name} PATH"
+    values = {"name": name, "node": node, "again": again, "detail": _detail(failure)}
+    why, hint = _TEXTS[failure.code]
+    return why.format_map(values), hint.format_map(values)
 
 
 def describe_round_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
@@ -191,6 +200,8 @@ def _detail(failure: VolumeFailure) -> str:
     match failure.code, numbers:
         case FailureCode.NO_SPACE, [int(needed), int(free)]:
             return f"has {format_size(free)} free, and {format_size(needed)} are needed"
+        case FailureCode.NO_SPACE, [int(free)]:
+            return f"has {format_size(free)} free, which is too little"
         case FailureCode.NO_SPACE, _:
             return "has run out of disk space"
         case FailureCode.FREEZE_TOO_LONG, [int(limit_ms)]:

@@ -95,6 +95,11 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     def active(self) -> list[VolumeOperation]:
         return [operation for operation in self.operations if operation.is_active]
 
+    def arriving(self) -> list[tuple[NodeId, str]]:
+        """Return the node and the name of each volume that is being imported."""
+        requests = (one.request for one in self.active())
+        return [(one.target, one.names[0]) for one in requests if one.kind is OperationKind.IMPORT]
+
     def held_names(self, node_id: NodeId) -> frozenset[str]:
         """Return the node's volumes whose tasks must stay stopped for a move or a failover."""
         return frozenset(

@@ -191,6 +191,8 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             summary = f"{count} {are} waiting: {detail}"
         case WaitCause.SHARED:
             summary = f"{count} {are} waiting: the first task that mounts {detail} has no node yet"
+        case WaitCause.IMPORT:
+            summary = f"{count} {are} waiting: volume {detail} is being imported"
         case WaitCause.VOLUME:
             kind, hints = ExplanationKind.UNPLACED, ("mount only volumes that are on one node",)
             summary = f"{count} cannot be placed: {detail}"
@@ -223,7 +225,7 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             return
         case _:
             assert_never(cause)
-    code = "volume" if cause is WaitCause.SHARED else cause.value
+    code = "volume" if cause in (WaitCause.SHARED, WaitCause.IMPORT) else cause.value
     reasons = [Reason(code, summary if have else detail, have=have)]
     yield view.make(slots, kind, summary, reasons=reasons, hints=hints)
 

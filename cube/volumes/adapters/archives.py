@@ -31,24 +31,38 @@ CHUNK_BYTES = 256 << 10
 STALL_S = 900.0  # tar may scan a large sparse file, or the disk may be flushed, for this long
 _DATA = f"{VOLUMES}/data"
 _TAR = f"tar -C {_DATA} -f - {' '.join(map(shlex.quote, GNU_TAR_OPTIONS))}"
-# Each script reports its result in its output and then waits, because the engine drops unread
-# output soon after a container has exited, and can hang if unread input is left.
-_PACK = f"""
-{_TAR} -c --sparse --format=posix --warning=no-file-ignored . </dev/null
+_NOT_GNU, _EMPTY = 100, 101  # exit codes
+# A script reports its result in its output and then waits, because the engine drops unread output
+# soon after a container has exited, and can hang if unread input is left.
+_FRAME = f"""
+(
+tar --version 2>/dev/null | grep -q GNU || exit {_NOT_GNU}
+{{}}
+)
 printf '%s%3d' "$0" $?
 cat >/dev/null
 """
-# tar accepts an archive that breaks off between two files. Only --block-number shows that.
+_PACK = f"{_TAR} -c --sparse --format=posix --warning=no-file-ignored . </dev/null"
+# tar takes any block of zeros for the end, and accepts an archive that breaks off between two
+# files. --ignore-zeros and --block-number reveal both. If the archive has no entry for the volume's
+# own directory, that gets the owner of the first file, so that a task can write to it.
 _UNPACK = f"""
 exec 2>&1
-{_TAR} -x --same-owner --same-permissions --delay-directory-restore --block-number \\
-    --warning=no-timestamp --warning=no-unknown-keyword && sync -f {_DATA}
-printf '%s%3d' "$0" $?
-cat >/dev/null
+cd {_DATA} && chmod 0 . || exit
+{_TAR} -x --same-owner --same-permissions --delay-directory-restore \\
+    --ignore-zeros --block-number --warning=none || exit
+if [ "$(stat -c %a .)" = 0 ]; then
+    owner=$(find . -mindepth 1 -printf %U:%G -quit)
+    [ -n "$owner" ] || exit {_EMPTY}
+    chown "$owner" . && chmod 755 . || exit
+fi
+find . '(' -type b -o -type c ')' -printf 'tar: %P is a device file\\n' -quit
+sync -f .
 """
-_END_OF_ARCHIVE = b"** Block of NULs **"
+_LAST_BLOCKS = re.compile(rb"block (\d+): \*\* Block of NULs \*\*\nblock (\d+): \*\* End of File")
 _CODE_BYTES = 3
 _ESCAPES = b"Removing leading"  # tar only warns about an absolute path
+_ERROR = re.compile(rb"^(?:block \d+: )?tar: (.*)\n", re.MULTILINE)
 _DISK_FULL = re.compile(rb"No space left on device|Disk quota exceeded|Wrote only \d+ of")
 
 
@@ -80,12 +94,14 @@ class _Script:
                 yield tail[:-tail_bytes]
                 tail = tail[-tail_bytes:]
         self.result = ToolResult(int(tail[-_CODE_BYTES:]), stderr=errors)
+        if self.result.exit_code == _NOT_GNU:
+            raise VolumeFailed(FailureCode.NO_TOOLS, "GNU tar")
 
 
 @contextlib.asynccontextmanager
 async def _started(toolbox: Toolbox, text: str, mount: ToolMount) -> AsyncIterator[_Script]:
     mark = secrets.token_hex(16)
-    tool = Tool(argv=("sh", "-c", text, mark), mounts=(mount,), programs=("tar",))
+    tool = Tool(argv=("sh", "-c", _FRAME.format(text), mark), mounts=(mount,), programs=("tar",))
     async with toolbox.attach(tool) as attached:
         yield _Script(attached, mark)
 
@@ -129,17 +145,23 @@ async def _send(streams: socket.socket, chunks: AsyncIterator[bytes]) -> None:
 
 
 async def _check_unpacking(script: _Script) -> None:
-    output = b""
+    """Read tar's messages, and raise VolumeFailed at the first one that is an error."""
+    tail = b""
     async for chunk in script.chunks(None):
-        output = output[-STDERR_BYTES_MAX:] + chunk
-        if _DISK_FULL.search(output):
+        tail = tail[-STDERR_BYTES_MAX:] + chunk
+        if _DISK_FULL.search(tail):
             raise VolumeFailed(FailureCode.NO_SPACE)
-        if _ESCAPES in output:
+        if _ESCAPES in tail:
             raise VolumeFailed(FailureCode.BAD_ARCHIVE, "a path leads out of the volume")
-    lines = output.decode(errors="replace").splitlines()
-    errors = [line.removeprefix("tar: ") for line in lines if line.startswith(("tar: ", "sync: "))]
-    is_cut_off = _END_OF_ARCHIVE not in output
-    if script.result.exit_code or is_cut_off:
+        if error := _ERROR.search(tail):
+            detail = one_line(error[1].decode(errors="replace"), DETAIL_CHARS_MAX)
+            raise VolumeFailed(FailureCode.BAD_ARCHIVE, detail)
+    if script.result.exit_code == _EMPTY:
+        raise VolumeFailed(FailureCode.BAD_ARCHIVE, "it has no files")
+    if script.result.exit_code:
         raise VolumeFailed(
-            FailureCode.BAD_ARCHIVE, one_line(errors[0], DETAIL_CHARS_MAX) if errors else ""
+            FailureCode.TRANSFER, ToolResult(script.result.exit_code, stderr=tail).message
         )
+    end = _LAST_BLOCKS.search(tail)
+    if end is None or int(end[2]) != int(end[1]) + 1:
+        raise VolumeFailed(FailureCode.BAD_ARCHIVE)

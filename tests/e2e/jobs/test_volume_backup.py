@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -64,16 +62,7 @@ def test_restore_brings_back_what_the_before_command_wrote(
         assert cluster.cube("exec", "reader.db.0", "--", "cat", "/data/newer").stdout == "dumped\n"
         cluster.cube("rm", "reader", "--yes")
 
-        # Undo the restore as the guide describes.
-        cluster.cube("stop", "notes")
-        cluster.cube("volume", "backup", "notes_data")
-        [volume] = cluster.cube_json("volume", "ls")["items"]
-        section = (ROOT / "docs/volumes.md").read_text().partition("## Undo a restore")[2]
-        script = section.split("```sh")[2].partition("```")[0]
-        names = {"OLD": "notes_data", "CURRENT": volume["engine_name"]}
-        names["DOCKER_HOST"] = cluster.environment["CUBE_DRIVERS_DOCKER_HOST"]
-        subprocess.run(["sh", "-ec", script], env=os.environ | names, check=True)
-        cluster.cube("start", "notes")
+        cluster.cube("volume", "undo", "notes_data", "--yes")
         cluster.serving("notes", 1)
         assert cluster.cube("exec", "notes.db.0", "--", "ls", "/data").stdout == "newer\n"
         cluster.stop()
@@ -122,15 +111,16 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         cluster.stop()
 
 
-def test_scheduled_backup_does_not_wait_for_the_before_command_of_another_job(
+def test_scheduled_backup_does_not_wait_for_the_slow_backups_of_other_jobs(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster = docker_cluster
-    (cluster.directory / "sitecustomize.py").write_text(f"{HURRIED}schedule.BEFORE_TURN_MS = 0")
+    (cluster.directory / "sitecustomize.py").write_text(f"{HURRIED}schedule.TURN_MS = 0")
     cluster.environment["PYTHONPATH"] = f"{cluster.directory}:{ROOT}"
     form_cluster(cluster, 1)
     slow = COMPOSE.replace("notes", "slow").replace("echo dumped >/data/dump", "sleep 3500")
-    for compose in (slow, COMPOSE.replace("notes", "quick")):  # the older volume is due first
+    sparse = COMPOSE.replace("notes", "sparse").replace("echo dumped >", f"truncate -s {1 << 40} ")
+    for compose in (slow, sparse, COMPOSE.replace("notes", "quick")):  # older volumes are due first
         (cluster.directory / "compose.yaml").write_text(compose)
         cluster.run("compose.yaml")
     (tmp_path / "repository").mkdir()

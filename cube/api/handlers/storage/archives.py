@@ -29,8 +29,8 @@ from cube.api.render_volumes import operation_view
 from cube.model.belongings import is_from_project
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.missing_data import describe_missing, remedies
-from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.errors import VolumeFailed
+from cube.model.diagnostics.volume_failures import describe_export_failure
+from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.storage.operations import (
     ARCHIVE_TYPE,
     SIZE_HEADER,
@@ -38,13 +38,14 @@ from cube.model.storage.operations import (
     OperationKind,
     StartVolumeOperation,
     VolumeData,
+    VolumeOperation,
 )
-from cube.model.storage.volumes import Volume
 from cube.model.units import whole_number
 from cube.model.views.volumes import OperationView, ReplacePlan
 from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
 
-UPLOAD_IDLE_S = 600.0  # the client may be waiting for another volume's export
+UPLOAD_IDLE_S = 600.0  # the client's tar may be scanning a large sparse file
+OUTCOME_WAIT_MS = 10_000
 
 
 class ImportBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -104,14 +105,29 @@ def _plan(
 
 
 def _home_for(state: ClusterState, name: str) -> Node:
-    """Choose the node for a new volume. One task may need it together with others of its project."""
+    """Choose the node for a new volume, which a task may need together with others.
+
+    Prefer the node with the most volumes of its project, and then the one with the most volumes
+    that are waiting for a job.
+    """
     project = re.split(r"[_.]", name)[0]
-    records: list[VolumeData | Volume] = [*unassigned_copies(state), *all_volumes(state)]
-    related = Counter(one.node_id for one in records if is_from_project(project, one.name))
+    waiting = [(one.node_id, one.name) for one in unassigned_copies(state)]
+    waiting += state.storage.arriving()
+    known = {*waiting, *((one.node_id, one.name) for one in all_volumes(state))}
+    related = Counter(node_id for node_id, other in known if is_from_project(project, other))
+    unused = Counter(node_id for node_id, _ in waiting)
     nodes = [one for one in state.nodes.values() if one.accepts_tasks and plans.has_engine(one)]
     if not nodes:
         raise Problem("refused", "no node with Docker takes new tasks", hint="cube node ls")
-    return min(nodes, key=lambda one: (-related[one.id], -state.free(one).memory_bytes, one.name))
+    return min(
+        nodes,
+        key=lambda one: (
+            -related[one.id],
+            -unused[one.id],
+            -state.free(one).memory_bytes,
+            one.name,
+        ),
+    )
 
 
 async def upload_archive(call: Call) -> Reply[OperationView]:
@@ -124,7 +140,7 @@ async def upload_archive(call: Call) -> Reply[OperationView]:
     node = call.state.nodes[operation.request.target]
     if forwarding.is_here(call, node):
         await local_volumes_of(call, node).upload(operation.id, _body_chunks(call))
-        return call.json(operation_view(call.state, operation))
+        return call.json(operation_view(call.state, await _outcome(call, operation)))
     try:
         async with forwarding.opened(
             call, node, call.request.path, "POST", data=_body_chunks(call), lasts=True
@@ -132,6 +148,16 @@ async def upload_archive(call: Call) -> Reply[OperationView]:
             return await forwarding.relay_response(upstream)
     except aiohttp.ClientError as error:
         raise forwarding.unreachable(node, error) from None
+
+
+async def _outcome(call: Call, operation: VolumeOperation) -> VolumeOperation:
+    """Wait briefly for the import's last step, which is proposed once the upload is over."""
+    cluster = call.api.cluster
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(OUTCOME_WAIT_MS / 1000):
+            while (operation := find_operation(state := cluster.state(), operation.id)).is_active:
+                await cluster.wait_index(state.index + 1, OUTCOME_WAIT_MS)
+    return operation
 
 
 async def _body_chunks(call: Call) -> AsyncIterator[bytes]:
@@ -153,6 +179,8 @@ async def export_volume(call: Call) -> web.StreamResponse:
     If the export fails midway, the connection is broken.
     """
     await read_empty_body(call)
+    with contextlib.suppress(Unavailable):  # data can be rescued from a cluster without a quorum
+        await call.catch_up()
     state, reference = call.state, call.path("volume")
     copy = find_set_aside(state, reference, "") or find_any_volume(state, reference)[0]
     if (node := state.nodes.get(copy.node_id)) is None:
@@ -167,8 +195,8 @@ async def export_volume(call: Call) -> web.StreamResponse:
         async with local_volumes_of(call, node).export(copy.name, copy.engine_name) as archive:
             return await _send(call, str(archive.size_bytes), archive.chunks)
     except VolumeFailed as error:
-        failure = describe_failure(error.failure, OperationKind.BACKUP, copy.name, node.name)
-        raise Problem("driver_failed", failure.why, hint=f"cube node show {node.name}") from None
+        why, hint = describe_export_failure(error.failure, reference, node.name)
+        raise Problem("driver_failed", why, hint=hint) from None
     except aiohttp.ClientError as error:
         raise forwarding.unreachable(node, error) from None
 

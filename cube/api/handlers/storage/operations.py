@@ -19,7 +19,7 @@ from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.handlers.storage import plans
-from cube.api.handlers.storage.lookup import find_volume, require_repository
+from cube.api.handlers.storage.lookup import find_any_volume, find_volume, require_repository
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import shown
@@ -241,7 +241,7 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
 async def show_history(call: Call) -> Reply[VolumeHistory]:
     """Show a volume's backups, standby, recent operations and old copies that were set aside."""
     state, now_ms = call.state, call.api.now_ms()
-    data, volume_set = find_volume(state, call.path("volume"))
+    data, volume_set = find_any_volume(state, call.path("volume"))
     name, node = data.name, node_name(state, data.node_id, data.name)
     snapshots, failure = [], None
     try:

@@ -7,9 +7,10 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import find_any_volume, find_set_aside
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
-from cube.api.handlers.storage.plans import replace_plan
+from cube.api.handlers.storage.plans import replace_plan, status_of
 from cube.model.cluster import ClusterState
-from cube.model.storage.operations import OperationKind, SetAsideCopy, StartVolumeOperation
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import ADOPTED, OperationKind, SetAsideCopy, StartVolumeOperation
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
 from cube.model.volume_claims import records_named
@@ -55,10 +56,21 @@ def _plan(
         set_aside=copy.engine_name,
     )
     node, since = state.name_of_node(copy.node_id), format_time(copy.at_ms)
+    if state.nodes[copy.node_id].status is not NodeStatus.READY:
+        detail = f"that data is on {node}, which is {status_of(state.nodes[copy.node_id])}"
+        raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [
         f"the tasks get the data that was set aside on {node} at {since}, without later writes"
     ]
+    if _is_from_standby(copy):
+        lines.append("warning: this was a standby's copy, which may be old or half-written")
     return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)
+
+
+def _is_from_standby(copy: SetAsideCopy) -> bool:
+    """Return True for a standby's copy that no task has ever had (see Standby.copy_ids)."""
+    is_adopted = copy.copy_id.startswith(ADOPTED)
+    return not (copy.series or is_adopted) and copy.copy_id.endswith(("-a", "-b"))
 
 
 def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
@@ -70,6 +82,7 @@ def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
         for copy in state.storage.set_aside
         if copy.name == data.name
         and copy.replaced_by is not OperationKind.MOVE
+        and not _is_from_standby(copy)
         and (is_only or copy.series == data.series)
     ]
     if not copies:

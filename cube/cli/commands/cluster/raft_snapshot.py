@@ -28,6 +28,7 @@ from cube.model.encoding.saved_state import (
     head_bytes,
 )
 from cube.model.errors import BadConfig, BadPacket, Unavailable
+from cube.model.levels import SINCE
 from cube.model.parsing.addresses import is_loopback, join_address, split_address
 from cube.model.units import format_size, listed, plural
 
@@ -257,8 +258,10 @@ def restore(
         note("tasks with volumes wait for their data; join the other hosts, and then run:")
         note("\n".join(f"  {clean(step)}" for step in steps))
     if saved.state.settings.volumes.repository:
-        note("this cluster writes nothing to the repository, so a drill does no harm")
-        note("to take over the backups: cube cluster settings volume_backups=on")
+        note("backups are paused, so that a drill writes nothing to the repository")
+        note("if this is not a drill, resume them: cube cluster settings volume_backups=on")
+        if saved.state.level < SINCE["VolumeSettings.is_read_only"]:
+            note("pausing them enabled this release's features, so older releases cannot join")
 
 
 def _spelled(options: dict[str, Any], *names: str) -> str:

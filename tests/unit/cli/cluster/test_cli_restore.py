@@ -22,8 +22,9 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import encode_head, signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
-from cube.model.levels import LEVEL
+from cube.model.levels import LEVEL, OLDEST_LEVEL
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
+from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.stored_values import StoredKind
 from cube.model.volume_claims import all_volumes
 from cube.raft.offline import read_contents
@@ -147,6 +148,22 @@ def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path
     assert open_envelope(cluster_key, stored.ref.key, stored.newest.data) == b"canary"
     written = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert not any(b"canary" in path.read_bytes() for path in written)
+
+
+@pytest.mark.parametrize(("level", "is_held"), [(LEVEL, False), (OLDEST_LEVEL, True)])
+def test_restored_cluster_has_its_backups_paused_at_any_level(
+    tmp_path: Path, level: int, is_held: bool
+) -> None:
+    world = a_world()
+    world.do(c.ChangeSettings(hold_level=is_held, volumes=VolumeSettings(repository="s3:host/b")))
+    file = save(tmp_path / "s", msgspec.structs.replace(world.state, level=level))
+    options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
+    done = cube_alone("cluster", "restore", file, *options)
+    assert "volume_backups=on" in done.err
+    assert ("older releases cannot join" in done.err) == (level == OLDEST_LEVEL)
+    settings = restored_state(tmp_path / "data")[1].settings
+    assert settings.volumes == VolumeSettings(repository="s3:host/b", is_read_only=True)
+    assert settings.hold_level == is_held
 
 
 def test_restored_node_gets_a_certificate_from_the_old_ca(tmp_path: Path) -> None:
