@@ -109,8 +109,7 @@ class NodeVolumes:
         toolbox = self.toolbox
         from cube.drivers.docker.storage.compose_volumes import compose_volumes
 
-        found = await toolbox.call(lambda client: compose_volumes(client, project, names))
-        return [volume for volume in found if not self.is_adopted(volume.name)]
+        return await toolbox.call(lambda client: compose_volumes(client, project, names))
 
     @contextlib.asynccontextmanager
     async def export(self, name: str, engine_name: str) -> AsyncIterator[VolumeArchive]:

@@ -119,12 +119,15 @@ _JOBS = (
     _route("GET", "/v1/jobs", _VIEWER, _PAGE, jobs.list_jobs, "type", "status", "prefix"),
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
-        "image", "project", versioned=True, body=jobs.BODY, statuses=(201, 200),
+        "image", "project", "adopt", versioned=True, body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
     _route(
         "POST", "/v1/jobs/plan", _VIEWER, _READ, plans.plan_job, "stored", "edit", "image",
         "origin", "project", body=jobs.BODY,
+    ),
+    _route(
+        "POST", "/v1/jobs/takeover", _VIEWER, _READ, plans.plan_takeover, "project", body=jobs.BODY
     ),
     _route("GET", "/v1/jobs/{job}", _VIEWER, _READ, jobs.show_job),
     _route("DELETE", "/v1/jobs/{job}", _DEPLOYER, _WRITE, jobs.delete_job, statuses=(202,)),
@@ -275,10 +278,6 @@ _VOLUME_DATA = (
     _route(
         "GET", "/v1/nodes/{node}/compose-volumes", _VIEWER, _READ, adoption.list_compose_volumes,
         "project", "volumes",
-    ),
-    _route(
-        "POST", "/v1/nodes/{node}/compose-volumes", _OPERATOR, _WRITE, adoption.adopt_volume,
-        body=adoption.AdoptBody,
     ),
     _route("GET", "/v1/volume-operations", _VIEWER, _PAGE, operations.list_operations),
     _route("GET", "/v1/volume-operations/{operation}", _VIEWER, _READ, operations.show_operation),

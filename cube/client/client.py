@@ -245,15 +245,19 @@ class Client(NotificationClient, VolumeClient):
         expected_version: int | None = None,
         format_: str = "",
         origin: str = "",
+        *,
+        project: str = "",
+        adopt: Sequence[str] = (),
     ) -> JobChanged:
         """Create or update a job.
 
         If `expected_version` is given, raise ApiProblem 412 unless the job is at that version; 0
         means that the job must not exist. `format_` is "compose" if `data` was converted from a
-        compose file. `origin` is described in cube.model.origin.
+        compose file. `origin` is described in cube.model.origin. `adopt` names the volumes of the
+        Compose `project` to take over.
         """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
-        query = given(format=format_, origin=origin)
+        query = given(format=format_, origin=origin, project=project, adopt=",".join(adopt))
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
 
     def update(
@@ -289,12 +293,15 @@ class Client(NotificationClient, VolumeClient):
         *,
         is_update: bool = False,
         image: str = "",
+        project: str = "",
     ) -> JobPlanView:
         """Return the changes that `submit` would make, or that `update` would make if `image` is given.
 
         `stored` lists the secrets and configs (as KIND/NAME) that would be updated beforehand.
+        `project` is set if `data` was converted from a compose file.
         """
         query = given(stored=",".join(stored), edit="1" if is_update else "", image=image)
+        query |= given(project=project)
         return self._plan("/v1/jobs/plan", JobPlanView, data, content_type, query)
 
     def delete_job(self, name: str) -> JobChanged:

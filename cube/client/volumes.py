@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from http import HTTPStatus
 from urllib.parse import quote
 
-from cube.client.base import BaseClient, given
+from cube.client.base import JSON, BaseClient, given
 from cube.client.errors import BadAnswer
 from cube.client.transport import ANSWER_BYTES_MAX, Answer, Request, problem_of
 from cube.model.storage.operations import ARCHIVE_TYPE, SIZE_HEADER
@@ -19,13 +19,13 @@ from cube.model.units import whole_number
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     Acknowledged,
-    ComposeVolumes,
     FailoverPlan,
     MovePlan,
     OperationView,
     ReplacePlan,
     RestorePlan,
     SetAsideView,
+    TakeoverView,
     VolumeHistory,
     VolumeSpace,
 )
@@ -133,15 +133,9 @@ class VolumeClient(BaseClient):
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
 
-    def compose_volumes(self, node: str, project: str, names: Iterable[str]) -> ComposeVolumes:
-        query = given(project=project, volumes=",".join(names))
-        return self._get(f"/v1/nodes/{quote(node, safe='')}/compose-volumes", ComposeVolumes, query)
-
-    def adopt_volume(self, node: str, job: str, name: str, group: str) -> ComposeVolumes:
-        path = f"/v1/nodes/{quote(node, safe='')}/compose-volumes"
-        return self._write_json(
-            "POST", path, ComposeVolumes, {"job": job, "name": name, "group": group}
-        )
+    def plan_takeover(self, data: bytes, project: str) -> TakeoverView:
+        """Return the data that Docker Compose has left for a compose job, which is given as JSON."""
+        return self._plan("/v1/jobs/takeover", TakeoverView, data, JSON, {"project": project})
 
     def acknowledge_failovers(self, volume: str) -> Acknowledged:
         return self._write("POST", _volume(volume, "ack"), Acknowledged)

@@ -59,6 +59,7 @@ class Composed(msgspec.Struct, frozen=True):
     conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
     # maps each group with converted sites to the ports that it has without them
     routed: dict[str, dict[str, PortSpec]] = {}
+    project: str = ""  # the name that Docker Compose has for it
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -107,7 +108,7 @@ def parse_project(
             reading, tree = _assemble(files, msgspec.structs.replace(inputs, variables=variables))
     for path, sentence in unset:
         reading.note(path, sentence)
-    _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
+    project = _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
     if reading.wanted or reading.paths_to_inspect:
         missing = tuple(reading.wanted)
         if len(missing) + len(inputs.files) > FILES_MAX:
@@ -136,6 +137,7 @@ def parse_project(
         reading.former_volumes,
         tuple(reading.conversions),
         routed,
+        project,
     )
 
 
@@ -177,7 +179,8 @@ def _with_dotenv(inputs: ProjectInputs) -> tuple[ProjectInputs, list[tuple[str, 
     return msgspec.structs.replace(inputs, variables={**below, **(inputs.variables or {})}), unset
 
 
-def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
+def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
+    """Read the tree into `reading`, and return Docker Compose's name for the project."""
     root = ComposeSection(reading, "", "top level", tree)
     reading.origins["groups"] = "services"
     project, volume_prefix = _name(reading, root, chosen_name)
@@ -187,7 +190,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         root.error("services", "at least one is required")
     if len(services) > GROUPS_MAX:
         root.error("services", f"has {len(services)} services; at most {GROUPS_MAX} are accepted")
-        return
+        return volume_prefix
     active_services = _active_services(reading, services)
     if services and not active_services:
         hint = "--profile NAME (or COMPOSE_PROFILES=NAME) makes one active"
@@ -240,6 +243,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         _note_overlapping_directories(reading)
     for stored_kind in StoredKind:
         read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
+    return volume_prefix
 
 
 def _read_job_options(reading: Reading, root: ComposeSection, chosen_name: str) -> None:

@@ -182,7 +182,7 @@ class LocalVolumes(Protocol):
         ...
 
     async def compose_volumes(self, project: str, names: Collection[str]) -> list[ComposeVolume]:
-        """Return those of the volumes that no cluster created, and the project's anonymous ones."""
+        """Return those of the named volumes that exist, and the project's anonymous ones."""
         ...
 
     def export(self, name: str, engine_name: str) -> AbstractAsyncContextManager[VolumeArchive]:

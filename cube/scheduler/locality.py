@@ -69,10 +69,11 @@ def local_volumes(
 def _existing(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
     """Return a record that ties a slot to data that it has not used yet, or None.
 
-    Slot 0 gets a volume that was restored, imported or adopted. All slots get an external one.
+    Slot 0 gets a volume that was restored, imported or adopted. In a compose job all slots do,
+    because Docker Compose's replicas share their volumes.
     """
     is_external = needs_existing(job, name)
-    if slot and not is_external:
+    if slot and job.versions[-1].format != "compose":
         return None
     known = [data for data in state.storage.data.values() if data.name == name]
     if is_external:

@@ -42,6 +42,7 @@ GET /metrics
 GET /v1/jobs
 POST /v1/jobs/validate
 POST /v1/jobs/plan
+POST /v1/jobs/takeover
 GET /v1/jobs/{job}
 GET /v1/jobs/{job}/belongings
 GET /v1/jobs/{job}/runs
@@ -63,6 +64,7 @@ POST /v1/nodes/{node}/plan
 POST /v1/sign-in/codes
 GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc
+GET /v1/nodes/{node}/compose-volumes
 GET /v1/volumes
 GET /v1/nodes/{node}/volume-space
 GET /v1/volumes/set-aside

@@ -99,6 +99,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         enum_list_schema(LIST_FORMATS),
     ),
     "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
+    "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
     "jobs.format": (
         "`compose`: the job was written as a compose file.",
         enum_list_schema(["compose"]),
@@ -118,7 +119,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "at": ("Use the newest backup that is not after this time (RFC 3339).", _TEXT),
     "snapshot": ("Use the backup whose id begins with this text.", _TEXT),
     "volumes": ("Measure only the volumes with these names in the engine: `NAME,NAME`.", _TEXT),
-    "project": ("The job's name, if a compose file has none.", {"type": "string"}),
+    "project": ("The Compose project's name, if the body does not give it.", _TEXT),
     "origin": (
         "Where the job comes from: `command`, `api` or `files PROJECT`.",
         {"type": "string", "default": "api", "examples": ["files shop"]},

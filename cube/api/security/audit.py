@@ -60,7 +60,6 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volumes/{volume}/import"): "import volume",
     ("POST", "/v1/volumes/{volume}/export"): "export volume",
     ("POST", "/v1/volume-operations/{operation}/archive"): "upload volume archive",
-    ("POST", "/v1/nodes/{node}/compose-volumes"): "adopt volume",
     ("POST", "/v1/volumes/{volume}/ack"): "acknowledge failover",
     ("POST", "/v1/volume-operations/{operation}/cancel"): "cancel volume operation",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",

@@ -185,6 +185,7 @@ class ReadJob(NamedTuple):
     format_: str = ""
     builds: tuple[Build, ...] = ()
     has_processes: bool = False
+    project: str = ""
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -215,6 +216,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         "compose",
         composed.builds,
         has_processes,
+        composed.project,
     )
 
 

@@ -122,12 +122,13 @@ class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):
 class AdoptVolume(msgspec.Struct, frozen=True, kw_only=True, tag="volume_adopt"):
     """A command to take over a Docker volume that the cluster did not create.
 
-    A named volume keeps its name. An anonymous one, which has a `target`, goes to the given slot.
+    It becomes the volume `name`, by default its own. With a `target`, it goes to the given slot.
     """
 
     node_id: NodeId
     engine_name: str
     job: str = ""
+    name: str = ""
     group: str = ""
     slot: int = 0
     target: str = ""

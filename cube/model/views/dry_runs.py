@@ -90,6 +90,8 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     cluster_images: tuple[str, ...] = ()
     # what submitting would discard, and so the reasons to ask the user first
     losses: tuple[str, ...] = ()
+    # the volumes from Docker Compose that the job would take over; send them as `adopt`
+    adopts: tuple[str, ...] = ()
 
 
 class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):

@@ -313,11 +313,12 @@ class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """A Docker volume that the cluster did not create, such as one of Docker Compose's.
+    """A Docker volume that Docker Compose may have left on a node.
 
     An anonymous volume has the `service`, `slot` and path (`target`) of its container. `used_by`
-    names Compose's running containers that mount it. Only a volume that `is_local` can be adopted;
-    the others have a driver or options.
+    names the running containers outside the cluster that mount it, and `has_containers` is true if
+    any of Compose's still exist. `host_name` is set if files in it are named after the container of
+    `service`. A volume that a cluster created, or that has a driver or options, cannot be adopted.
     """
 
     name: str
@@ -325,7 +326,17 @@ class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
     slot: int = 0
     target: str = ""
     used_by: tuple[str, ...] = ()
-    is_local: bool = True
+    has_containers: bool = False
+    host_name: str = ""
+    can_be_adopted: bool = True
+
+
+class TakeoverView(msgspec.Struct, frozen=True, kw_only=True):
+    """The data from Docker Compose that a job needs. Send `volumes` as `adopt` to take it over."""
+
+    volumes: tuple[str, ...] = ()
+    sentences: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):

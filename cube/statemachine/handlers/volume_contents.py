@@ -200,20 +200,26 @@ def _set_aside(draft: Draft, data: VolumeData) -> None:
 
 
 def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
-    name, state = body.engine_name, draft.base
-    if state.storage.is_adopted(name, body.node_id):
+    engine_name, name, state = body.engine_name, body.name or body.engine_name, draft.base
+    if state.storage.is_adopted(engine_name, body.node_id):
         return Done(changed=False)
     if is_copy_name(name) or body.slot < 0 or (body.target and not _is_valid(body)):
         return Rejected(RejectReason.INVALID, f"volume {name} cannot be adopted")
     if body.target:
-        _put(draft, _new_record(draft, body.node_id, body.job, body.group, body.slot, body), name)
+        record = _new_record(draft, body.node_id, body.job, body.group, body.slot, body)
+        _put(draft, record, engine_name)
+        name = record.name
     elif state.storage.data_of(body.node_id, name).copy_id:
         node = state.name_of_node(body.node_id)
         return Rejected(RejectReason.REFUSED, f"node {node} has another volume {name}")
     elif len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} volumes belong to no job")
     else:
-        put_data(draft, _adopted(draft, body.node_id, name, name))
+        put_data(draft, _adopted(draft, body.node_id, name, engine_name))
+        # Otherwise the job's application would claim the name, and accept only a new volume.
+        app = owner_of(draft.apps, NameKind.JOB.of(body.job))
+        if app and apps.free_names(state, app, [NameKind.VOLUME.of(name)], body.job):
+            apps.own_volume(draft, body.job, name)
         volumes.prune_copies(draft)
     announce(draft, "volume_adopted", name, f"on {state.name_of_node(body.node_id)}")
     return Done()

@@ -67,6 +67,12 @@ BACKUP = {
         }
     },
 }
+CHAT_DB = {"type": "volume", "source": "chat_db", "target": "/data"}
+CHAT = {
+    "name": "chat",
+    "type": "service",
+    "groups": {"db": {"image": "postgres:17", "mounts": [CHAT_DB]}},
+}
 IMAGE = ImageVerdict(
     id="sha256:" + 64 * "a", names=("nginx:1.26-alpine",), size_bytes=48 << 20, used_at_ms=START_MS
 )
@@ -172,7 +178,7 @@ STORY: list[Any] = [
     ("GET", "/v1/volumes/mail_db/undo"), ("POST", "/v1/volumes/mail_db/undo"),
     lambda api: with_compose_volume(api),
     ("GET", "/v1/nodes/n1/compose-volumes?project=chat&volumes=chat_db"),
-    ("POST", "/v1/nodes/n1/compose-volumes", {"job": "chat", "name": "chat_db"}),
+    ("POST", "/v1/jobs/takeover?project=chat", CHAT),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),

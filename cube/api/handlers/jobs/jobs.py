@@ -23,6 +23,7 @@ from cube.api.errors import Problem
 from cube.api.handlers import images
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
+from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
@@ -120,7 +121,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     """
     expected = call.expected_version()
     format_, origin = _format(call), origin_of(call)
-    spec, data, notes, edited = await read_job(call)
+    spec, data, notes, edited, project = await read_job(call)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
     # An edit is based on the job's newest version, so keep that version's format and origin.
@@ -141,8 +142,9 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         same_images=same,
         tags=resolved.digests,
     )
+    taken = await take_over(call, await find_compose_data(call, spec, project), body)
     proposed = await call.propose(body, data)
-    return _changed(call, spec.name, proposed, (*notes, *resolved.notes))
+    return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken))
 
 
 def origin_of(call: Call) -> str:
@@ -162,7 +164,7 @@ def _format(call: Call) -> str:
 
 async def validate_job(call: Call) -> Reply[JobValid]:
     """Check a job without submitting it, and return it with every default filled in."""
-    spec, _, notes, _ = await read_job(call)
+    spec, _, notes, _, _ = await read_job(call)
     return call.json(
         JobValid(
             valid=True,
@@ -178,6 +180,7 @@ class _ReadJob(NamedTuple):
     data: bytes  # the raw request body
     notes: tuple[str, ...]
     edited: _Edited | None = None
+    project: str = ""  # Docker Compose's name for the project, if the job comes from a compose file
 
 
 class _Edited(NamedTuple):
@@ -205,7 +208,7 @@ async def read_job(call: Call) -> _ReadJob:
     kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
 
     def read() -> _ReadJob:
-        spec, notes = _job_of(call, kind, data, state)
+        spec, notes, project = _job_of(call, kind, data, state)
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
@@ -214,7 +217,7 @@ async def read_job(call: Call) -> _ReadJob:
             return _ReadJob(spec, data, notes, _Edited(newest, edits, same))
         known = state.job_named(spec.name)
         lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
-        return _ReadJob(spec, data, (*lost, *notes))
+        return _ReadJob(spec, data, (*lost, *notes), project=project)
 
     return await call.in_thread(read, len(data))
 
@@ -229,16 +232,19 @@ def _site_rights(call: Call, job: str) -> SiteRights:
 
 def _job_of(
     call: Call, kind: str, data: bytes, state: ClusterState
-) -> tuple[JobSpec, tuple[str, ...]]:
+) -> tuple[JobSpec, tuple[str, ...], str]:
+    project = call.query.get("project", "")
     if kind in _YAML:
-        composed = parse_compose(data, ProjectInputs(project=call.query.get("project", "")))
+        composed = parse_compose(data, ProjectInputs(project=project))
         assert isinstance(composed, Composed), "without a directory no files are wanted"
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, _site_rights(call, composed.spec.name))
         spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
+        project = composed.project
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
-    return spec, (
+        project = project or (spec.name if _format(call) == COMPOSE else "")
+    notes = (
         *notes,
         *warnings(spec),
         *dependencies.warnings(state, spec),
@@ -248,6 +254,7 @@ def _job_of(
         *service_address.warnings(state, spec),
         *images.warnings(state, spec),
     )
+    return spec, notes, project
 
 
 async def _read_text(call: Call) -> bytes:

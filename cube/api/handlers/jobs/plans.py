@@ -17,7 +17,8 @@ from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.jobs import tags
-from cube.api.handlers.jobs.jobs import origin_of, read_job
+from cube.api.handlers.jobs.jobs import COMPOSE, origin_of, read_job
+from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
 from cube.jobfile.diff import spec_changes
@@ -43,6 +44,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
+from cube.model.views.volumes import TakeoverView
 from cube.model.volume_claims import all_volumes
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
@@ -59,24 +61,45 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited = await read_job(call)
+    spec, _, notes, edited, project = await read_job(call)
     same = () if edited is None else edited.same_images
     resolved = await tags.ask(call, spec, same)
-    notes = (*notes, *resolved.notes)
+    data = await adoption.find_compose_data(call, spec, project)
+    notes = (*notes, *resolved.notes, *data.sentences, *data.warnings)
+    if (obstacle := data.obstacle()) is not None:
+        notes = (*notes, f"the job cannot start yet, because {obstacle.detail}")
     command = commands.SubmitJob(
         spec,
         JobId(call.api.new_id()),
         specs_bytes_max=SPECS_BYTES_MAX,
         may_restore_groups=True,
+        format=COMPOSE if project else "",
         same_images=same,
         tags=resolved.digests,
     )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
         state = _with_new_names(call, state, spec)
+    state = adoption.as_if_adopted(state, data)
     lost = () if edited is not None else _losses(call, spec)
-    return await _dry_run_reply(
-        call, state, command, lambda found: _job_plan(state, spec, notes, lost, found)
+
+    def view(found: DryRun) -> JobPlanView:
+        plan = _job_plan(state, spec, notes, lost, found)
+        return msgspec.structs.replace(plan, adopts=data.names)
+
+    return await _dry_run_reply(call, state, command, view)
+
+
+async def plan_takeover(call: Call) -> Reply[TakeoverView]:
+    """Show the data from Docker Compose that a job needs, or why the job cannot have it.
+
+    Nothing is changed. Unlike a plan, this works before the job's secrets and images are stored.
+    """
+    read = await read_job(call)
+    data = await adoption.find_compose_data(call, read.spec, read.project)
+    adoption.check_takeover(call, data)
+    return call.json(
+        TakeoverView(volumes=data.names, sentences=data.sentences, warnings=data.warnings)
     )
 
 

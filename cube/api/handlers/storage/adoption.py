@@ -1,88 +1,219 @@
-"""Handlers that find the volumes that Docker Compose has left on a node, and take them over."""
+"""Find the volumes that Docker Compose has left on the nodes, and take them over for a job.
+
+cube.model.compose_data decides. Whichever client sends it, a compose job is accepted only if the
+request names each such volume in `adopt`, so that it never starts empty beside its data.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import contextlib
+import re
+from collections.abc import Collection, Iterator
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
 from cube.api import forwarding
-from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem
-from cube.api.handlers.storage.space import FORWARDING_S, read_from
-from cube.api.lookup import find_node, shown
-from cube.model.cluster import Node
-from cube.model.commands.storage import AdoptVolume
+from cube.api.errors import Problem, refused
+from cube.api.handlers.storage.plans import has_engine
+from cube.api.handlers.storage.space import read_from
+from cube.api.lookup import find_node
+from cube.model import commands
+from cube.model.cluster import ClusterState, Node
+from cube.model.compose_data import Search, Takeover, Trouble, plan_takeover, search_for
 from cube.model.errors import VolumeFailed
-from cube.model.job import DriverName
-from cube.model.security.apps import NameKind, has_prefix
-from cube.model.views.volumes import ComposeVolumes
+from cube.model.ids import CommandId, NodeId
+from cube.model.job import DriverName, JobSpec
+from cube.model.outcome import Rejected
+from cube.model.proxy_trust import is_operator
+from cube.model.security.apps import App, NameKind, has_prefix
+from cube.model.storage.anonymous import is_same_name
+from cube.model.units import listed
+from cube.model.views.volumes import ComposeVolume, ComposeVolumes
+from cube.statemachine.apply import apply
 
-LIST_TIMEOUT_S = 10.0
+SEARCH_TIMEOUT_S = 10.0  # for all nodes together
+ASKED_AT_ONCE_MAX = 64
+NAMED_MAX = 5  # maximum number of nodes, volumes or containers in one line
+START_EMPTY = "the same command with --project NAME    to start empty, as another job"
 
 
-class AdoptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to take over the Docker volume `name` for `job`. An anonymous one needs `group`."""
+class ComposeData(NamedTuple):
+    """What the nodes have for a job. `silent` names those that did not answer."""
 
-    job: str
-    name: str
-    group: str = ""
+    spec: JobSpec
+    takeover: Takeover = Takeover()
+    silent: tuple[str, ...] = ()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted({one.volume.name for one in self.takeover.offers}))
+
+    @property
+    def sentences(self) -> tuple[str, ...]:
+        offers = self.takeover.offers
+        return tuple(f"{one.node.name} has {one.what} from Docker Compose" for one in offers)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        nodes = listed(self.silent, NAMED_MAX)
+        unknown = (
+            f"Docker on {nodes} did not answer, so any data that Compose left there is not used"
+        )
+        return (*([unknown] if self.silent else []), *self._lost_host_names())
+
+    def _lost_host_names(self) -> Iterator[str]:
+        for one in self.takeover.offers:
+            service, host_name = one.volume.service, one.volume.host_name
+            groups = (g for name, g in self.spec.groups.items() if is_same_name(name, service))
+            if host_name and any(group.docker.hostname != host_name for group in groups):
+                yield (
+                    f"{one.what} has files named after the old container; if {service} looks for "
+                    f'its data under its host name, as RabbitMQ does, set hostname: "{host_name}"'
+                )
+
+    def obstacle(self) -> Problem | None:
+        """Return the reason why nobody can run the job now, if there is one."""
+        culprits = self.takeover.culprits
+        nodes = listed(sorted({one.node.name for one in culprits}), NAMED_MAX)
+        match self.takeover.trouble:
+            case Trouble.IN_USE:
+                users = sorted({name for one in culprits for name in one.volume.used_by})
+                what = listed([one.what for one in culprits], NAMED_MAX)
+                detail = f"containers on {nodes} are still using {what}: {listed(users, NAMED_MAX)}"
+                hint = f"docker compose stop    on {nodes}; down would orphan anonymous volumes"
+            case Trouble.TWICE:
+                detail = f"Docker Compose has left {culprits[0].what} on several nodes: {nodes}"
+                hint = "cube node cordon NODE    for each outdated one, until the job runs"
+            case Trouble.APART:
+                places = listed([f"{one.what} on {one.node.name}" for one in culprits], NAMED_MAX)
+                detail = f"one task needs data that Docker Compose has left apart: {places}"
+                hint = "cube volume import VOLUME - --node NODE    to bring them together"
+            case None if self.takeover.absent:
+                name = self.takeover.absent[0]
+                that = f"that answered (not {listed(self.silent, NAMED_MAX)}) " * bool(self.silent)
+                detail = f"no node {that}has the external volume {name}"
+                hint = f"cube volume import {name} DIRECTORY\nor remove external: true"
+            case None:
+                return None
+        return Problem("refused", detail, hint=hint)
 
 
 async def list_compose_volumes(call: Call) -> Reply[ComposeVolumes]:
-    """List a project's volumes on a node that the cluster did not create and has not adopted."""
-    project, names = call.query.get("project", ""), call.query.get("volumes", "").split(",")
-    if app := call.identity.app:
-        project = project if has_prefix(app, NameKind.JOB.of(project)) else ""
-        names = [one for one in names if has_prefix(app, NameKind.VOLUME.of(one.replace("_", "-")))]
-    return call.json(await _find(call, find_node(call.state, call.path("node")), project, names))
-
-
-async def adopt_volume(call: Call) -> Reply[ComposeVolumes]:
-    """Take over one of Docker Compose's volumes, so that the job's tasks run on its node.
-
-    Nothing is copied. From then on, the volume is moved, backed up and deleted like any other.
-    """
-    body, data = await read_json(call, AdoptBody)
-    await call.catch_up()
+    """List those of the named volumes that a node has, and a Compose project's anonymous ones."""
     node = find_node(call.state, call.path("node"))
-    if call.state.storage.is_adopted(body.name, node.id):
-        return call.json(ComposeVolumes(node=node.name, items=()))
-    listed = await _find(call, node, body.job, [] if body.group else [body.name])
-    found = next((one for one in listed.items if one.name == body.name and one.is_local), None)
-    if found is None:
-        raise Problem(
-            "not_found", f"node {node.name} has no volume {shown(body.name)} to take over"
-        )
-    if found.used_by:
-        detail = f"Docker Compose's container {found.used_by[0]} is using volume {found.name}"
-        raise Problem("refused", detail, hint=f"docker compose stop    on {node.name}")
-    command = AdoptVolume(
-        node_id=node.id,
-        engine_name=found.name,
-        job=body.job,
-        group=body.group,
-        slot=found.slot,
-        target=found.target,
-    )
-    _ = await call.propose(command, data)
-    return call.json(ComposeVolumes(node=node.name, items=(found,)))
+    project, names = call.query.get("project", ""), call.query.get("volumes", "").split(",")
+    return call.json(await _list(call, node, project, names))
 
 
-async def _find(call: Call, node: Node, project: str, names: Sequence[str]) -> ComposeVolumes:
+async def _list(call: Call, node: Node, project: str, names: Collection[str]) -> ComposeVolumes:
     if not forwarding.is_here(call, node):
-        path, limit_s = f"/v1/nodes/{node.id}/compose-volumes", LIST_TIMEOUT_S + FORWARDING_S
-        parameters = {"project": project, "volumes": ",".join(names)}
-        return await read_from(call, node, path, ComposeVolumes, limit_s, parameters)
-    driver = node.facts.drivers.get(DriverName.DOCKER)
-    if call.api.volumes is None or driver is None or not driver.attributes:
+        path = f"/v1/nodes/{node.id}/compose-volumes"
+        parameters = {"project": project, "volumes": ",".join(sorted(names))}
+        return await read_from(call, node, path, ComposeVolumes, SEARCH_TIMEOUT_S, parameters)
+    if call.api.volumes is None:
         return ComposeVolumes(node=node.name, items=())
     find = partial(call.api.volumes.compose_volumes, project, names)
     try:
-        found = await call.run_in_slot(call.api.engine_listings, find, LIST_TIMEOUT_S)
+        found = await call.run_in_slot(call.api.engine_listings, find, SEARCH_TIMEOUT_S)
     except (VolumeFailed, TimeoutError):
         detail = f"the container engine of {node.name} did not list its volumes"
         raise Problem("driver_failed", detail, hint=f"cube node show {node.name}") from None
     return ComposeVolumes(node=node.name, items=tuple(found))
+
+
+async def find_compose_data(call: Call, spec: JobSpec, project: str) -> ComposeData:
+    """Ask the nodes for the data of a Compose project. `project` is empty for any other job."""
+    state = call.api.cluster.state()  # includes the volumes that an application cannot see
+    search = search_for(state, spec)
+    if app := call.identity.app:
+        search = _within_app(search, spec.name, app, state.apps.get(app, App()))
+        project = project if not project or _letters(project) == _letters(spec.name) else spec.name
+    nodes = [node for node in state.nodes.values() if has_engine(node)]
+    # An engine that is missing or down has no attributes.
+    asked = [node for node in nodes if node.facts.drivers[DriverName.DOCKER].attributes]
+    if not project or not asked or not (search.names or search.groups):
+        return ComposeData(spec)
+    listings: dict[NodeId, tuple[ComposeVolume, ...]] = {}
+    turns = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
+
+    async def ask(node: Node) -> None:
+        with contextlib.suppress(Problem, TimeoutError):
+            async with asyncio.timeout(SEARCH_TIMEOUT_S), turns:
+                listings[node.id] = (await _list(call, node, project, search.names)).items
+
+    await asyncio.gather(*map(ask, asked))
+    silent = tuple(sorted(node.name for node in nodes if node.id not in listings))
+    takeover = plan_takeover(call.api.cluster.state(), spec, search, listings)
+    return ComposeData(spec, takeover, silent)
+
+
+def _letters(name: str) -> str:
+    return re.sub("[^a-z0-9]", "", name)
+
+
+def _within_app(search: Search, job: str, app: str, record: App) -> Search:
+    """Leave out what the application may not use, so that it learns nothing about that."""
+
+    def may_use(name: str) -> bool:
+        return record.may_use(name) or has_prefix(app, name.replace("_", "-"))
+
+    if not may_use(NameKind.JOB.of(job)):
+        return Search(frozenset(), frozenset())
+    names = frozenset(name for name in search.names if may_use(NameKind.VOLUME.of(name)))
+    return Search(names, search.groups)
+
+
+def check_takeover(call: Call, data: ComposeData) -> None:
+    """Raise Problem if the caller cannot run the job, even by taking over its data."""
+    if data.names and not is_operator(call.api.cluster.state().trust, call.actor):
+        detail = f"{listed(data.sentences, NAMED_MAX)}, which only an operator can take over"
+        hint = f"ask an operator to run this project once\n{START_EMPTY}"
+        raise Problem("forbidden", detail, hint=hint)
+    if (obstacle := data.obstacle()) is not None:
+        raise obstacle
+
+
+async def take_over(call: Call, data: ComposeData, job: commands.SubmitJob) -> tuple[str, ...]:
+    """Adopt the volumes for a job that is about to be submitted, and return warnings.
+
+    Raise Problem unless `adopt` names exactly these volumes, and the job would then be accepted.
+    """
+    check_takeover(call, data)
+    agreed = set(call.query.get("adopt", "").split(",")) - {""}
+    if not agreed.issuperset(data.names):
+        hint = f"cube run FILE    offers to use the data\nor send adopt={','.join(data.names)}"
+        detail = f"job {job.spec.name} would start empty, but {listed(data.sentences, NAMED_MAX)}"
+        raise Problem("refused", detail, hint=hint)
+    state = call.api.cluster.state()
+    for name in sorted(agreed.difference(data.names)):
+        if not any(state.storage.is_adopted(name, node_id) for node_id in state.nodes):
+            detail = f"no node that answered offers the Docker volume {name[:128]}"
+            raise Problem("refused", detail, hint="cube node ls, and then try again")
+    if data.names:
+        async with call.api.plan_queue.turn(call.actor):
+            trial = await call.api.cluster.dry_run(state, job)
+        if isinstance(trial.outcome, Rejected):
+            raise refused(trial.outcome)
+    for one in data.takeover.offers:
+        proposed = await call.api.cluster.propose(one.command(job.spec.name), actor=call.actor)
+        if isinstance(proposed.outcome, Rejected):
+            raise refused(proposed.outcome)
+    held = sorted({one.node.name for one in data.takeover.offers if one.volume.has_containers})
+    leftovers = (
+        f"Docker Compose's stopped containers on {listed(held, NAMED_MAX)} could start again on "
+        "this data; remove them with docker compose down, without --volumes"
+    )
+    return (*data.warnings, *([leftovers] if held else []))
+
+
+def as_if_adopted(state: ClusterState, data: ComposeData) -> ClusterState:
+    """Return the state as it would be after the takeover, for a dry run."""
+    for number, one in enumerate(data.takeover.offers):
+        command = commands.Command(CommandId(f"dry-run-{number}"), one.command(data.spec.name))
+        entry = commands.Entry(state.index + 1, state.term, state.now_ms, command)
+        state = msgspec.structs.replace(apply(state, entry).state, index=state.index)
+    return state

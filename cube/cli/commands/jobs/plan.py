@@ -93,7 +93,9 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     _, values, loss = review(
         settings.client, submission_of(files, read, is_built=bool(read.builds))
     )
-    job_plan = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
+    job_plan = settings.client.plan_job(
+        read.data, read.content_type, plan_to_store(values), project=read.project
+    )
     # `_show` prints these warnings later
     warnings = [files.advice(warning) for warning in job_plan.warnings]
     for sentence in () if loss is None else loss.sentences:
@@ -104,7 +106,7 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
         note(
             f"not in this plan: cube run --build also replaces {services} if the image comes out different"
         )
-    options = "" if loss is None else "--yes "
+    options = "" if loss is None and not job_plan.adopts else "--yes "
     options += "--build " if read.builds else ""
     apply_command = f"cube run {options}--check-version {job_plan.version} {files.words()}"
     return _show(settings, job_plan, files.advice, apply_command)

@@ -17,7 +17,7 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
     ask,
-    parsed_spec,
+    ask_for_compose_data,
     submission_of,
     submit,
 )
@@ -61,7 +61,7 @@ from cube.model.views.jobs import JobChanged, JobView
 @click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5 (0.1).")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
-@click.option("-y", "--yes", is_flag=True, help="Replace a job without asking for confirmation.")
+@click.option("-y", "--yes", is_flag=True, help="Replace a job or take over data without asking.")
 def run_command(
     settings: Settings,
     words: tuple[str, ...],
@@ -130,16 +130,14 @@ def run_command(
 
 def _prepare(
     settings: Settings, files: JobFiles, read: ReadJob, new: Submission, again: str, *, yes: bool
-) -> None:
-    """Give the cluster the existing volumes and the images that a job from files needs."""
-    if files.are_compose and (spec := parsed_spec(new)) is not None:
-        from cube.cli.commands.jobs.run_adoption import adopt_compose_volumes
-
-        adopt_compose_volumes(settings, spec, yes=yes, again=again)
+) -> tuple[str, ...]:
+    """Give the cluster a job's images, and return the volumes to take over from Docker Compose."""
+    adopt = ask_for_compose_data(settings.client, new, again, yes=yes) if new.project else ()
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 
         ensure_images(settings, files, read.builds, is_built=new.is_built)
+    return adopt
 
 
 WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")

@@ -13,12 +13,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cube.cli.confirm import confirm
-from cube.cli.exits import CONFLICT, CommandError
+from cube.cli.exits import CONFLICT, CommandError, clean
 from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
 from cube.cli.files.origin import origin_of
 from cube.cli.files.stored_values import PendingValue, compare, overwritten, store
 from cube.cli.job_state import spec_of
+from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import origins_differ
@@ -41,7 +42,7 @@ class Submission(NamedTuple):
     `format_` and `origin` are passed to `Client.submit`. `words` holds the command-line arguments
     that define the job, excluding its name. For a job read from files, `words` is empty. `is_named`
     is True if the user chose the name. `to_store` holds the secrets and configs that come with the
-    job. `is_built` is True if the job's images are rebuilt.
+    job. `is_built` is True if the job's images are rebuilt. `project` is Docker Compose's name.
     """
 
     data: bytes
@@ -52,6 +53,7 @@ class Submission(NamedTuple):
     is_named: bool = True
     to_store: tuple[ValueToStore, ...] = ()
     is_built: bool = False
+    project: str = ""
 
 
 def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
@@ -63,6 +65,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         origin,
         to_store=read.to_store,
         is_built=is_built,
+        project=read.project,
     )
 
 
@@ -183,11 +186,6 @@ def _tree(new: Submission) -> Mapping[str, object]:
     return tree if isinstance(tree, dict) else {}
 
 
-def parsed_spec(new: Submission) -> JobSpec | None:
-    """Return the submission's spec, or None if it is invalid."""
-    return _spec_of(_tree(new))
-
-
 def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
     from cube.jobfile.read import parse_tree
     from cube.model.errors import BadConfig
@@ -206,6 +204,28 @@ def ask(loss: Loss, again: str) -> None:
     hint = "\n".join([*loss.instead, f"{again}    to replace it"])
     shown = loss.instead if sys.stdin.isatty() else ()
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
+
+
+def ask_for_compose_data(
+    client: Client, new: Submission, again: str, *, yes: bool
+) -> tuple[str, ...]:
+    """Offer the data that Docker Compose has left, and return the volumes to take over."""
+    try:
+        found = client.plan_takeover(new.data, new.project)
+    except ApiProblem as problem:
+        if problem.code not in ("no_route", "method_not_allowed"):  # as older releases answer
+            raise
+        return ()
+    if found.volumes:
+        hint = (
+            f"{again}    to use the data\n"
+            "the same command with --project NAME    to start empty, as another job"
+        )
+        lines = [*found.sentences, *(f"warning: {one}" for one in found.warnings)]
+        confirm("use this data, and let Cube manage it from now on", lines, yes=yes, hint=hint)
+        for sentence in found.sentences if yes else ():
+            note(clean(f"{sentence}; using it there"))
+    return found.volumes
 
 
 def _alternative_commands(job: JobView, new: Submission) -> list[str]:
@@ -234,16 +254,16 @@ def submit(
     new: Submission,
     expected: int | None,
     consent: Callable[[Loss], None] | None,
-    prepare: Callable[[], None] | None = None,
+    prepare: Callable[[], Sequence[str]] | None = None,
 ) -> JobChanged:
     """Store the submission's secrets and configs, then submit the job.
 
     `consent` is called if something would be replaced, and raises CommandError if the user
     declines. It is called again if the job, a secret or a config changes in the meantime. Pass None
     to skip the confirmation. `prepare` is called once, after the confirmation and before the first
-    write.
+    write. It returns the volumes to take over from Docker Compose.
     """
-    prepare = functools.cache(prepare or (lambda: None))
+    prepare = functools.cache(prepare or tuple)
 
     def read_and_write() -> JobChanged:
         reviewed = Review(-1) if consent is None else review(client, new)
@@ -255,11 +275,19 @@ def submit(
             and expected in (None, reviewed.version)
         ):
             consent(reviewed.loss)
-        prepare()
+        adopt = prepare()
         if new.to_store:
             store(client, str(_tree(new)["name"]), new.to_store, reviewed.values)
         version = reviewed.version if expected is None and reviewed.version >= 0 else expected
-        return client.submit(new.data, new.content_type, version, new.format_, new.origin)
+        return client.submit(
+            new.data,
+            new.content_type,
+            version,
+            new.format_,
+            new.origin,
+            project=new.project,
+            adopt=adopt,
+        )
 
     return retry_on_conflict(read_and_write, expected)
 

@@ -160,7 +160,7 @@ async def test_confirmation_is_requested_again_if_the_job_changed_in_the_meantim
 
             new = Submission(data, "application/toml", "", "files shop/deploy")
             with RacingClient(api, 2) as client:
-                submit(client, new, None, consent, lambda: None)
+                submit(client, new, None, consent)
 
         await asyncio.to_thread(go)
         assert confirmed_versions == [1, 2, 3]
