@@ -30,6 +30,7 @@ from cube.volumes.core.standby_rounds import copied_set
 SHUTDOWN_S_MAX = 75  # how long the host's shutdown may be delayed
 ANNOUNCE_S_MAX = 10.0  # enough for an election
 RETRY_S = 0.5
+PROBE_S = 2.0  # how often to check that the cluster can still record a copy
 FAILED_ROUNDS_MAX = 2
 
 _log = logging.getLogger(__name__)
@@ -76,13 +77,11 @@ class OrderlyShutdown:
         failures = {one.id: one.failures for one in self._standbys(state)}
         if state.level < SINCE[AnnounceShutdown.__name__] or not (failures or tasks):
             return
-        if not await within(ANNOUNCE_S_MAX, self._announce(ShutdownStep.STOPPING, tasks)):
-            _log.warning("last_copies_not_sent cause=no_leader")
+        if not await self._announce(ShutdownStep.STOPPING, tasks):
             return
         await self.wait_until_held(SHUTDOWN_HOLD)
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await self.anonymous.look()
-        await self._announce(ShutdownStep.STOPPED)
 
         def is_over(state: ClusterState) -> bool:
             return not any(
@@ -93,16 +92,24 @@ class OrderlyShutdown:
                 for one in self._standbys(state)
             )
 
-        await until(self.states, is_over)
+        # Repeating the step changes nothing, but fails if the other hosts are going down too.
+        while await self._announce(ShutdownStep.STOPPED):
+            if await within(PROBE_S, until(self.states, is_over)):
+                return
 
     def _standbys(self, state: ClusterState) -> list[Standby]:
         return [one for one in state.storage.standbys if one.source == self.node_id]
 
-    async def _announce(self, step: ShutdownStep, tasks: tuple[TaskId, ...] = ()) -> None:
-        """Propose the step until a leader has answered."""
+    async def _announce(self, step: ShutdownStep, tasks: tuple[TaskId, ...] = ()) -> bool:
+        """Propose the step. Return False if no leader has answered within ANNOUNCE_S_MAX."""
+        body = AnnounceShutdown(self.node_id, step, tasks)
+        if not (is_done := await within(ANNOUNCE_S_MAX, self._insist(body))):
+            _log.warning("shutdown_step_not_recorded step=%s cause=no_leader", step)
+        return is_done
+
+    async def _insist(self, body: AnnounceShutdown) -> None:
         while True:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
-                body = AnnounceShutdown(self.node_id, step, tasks)
                 await self.propose(body, actor=f"node:{self.node_id}")
                 return
             await asyncio.sleep(RETRY_S)

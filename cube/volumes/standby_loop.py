@@ -192,7 +192,7 @@ class StandbyLoop:
             return None
         if standby.spare_id in self._read:
             return POLL_S
-        if pace.ended_ms is None or pace.requests or rounds.is_last_round_due(state, standby):
+        if pace.ended_ms is None or pace.requests:
             return 0
         options = options_of_set(state, volume_set)
         gap_ms = rounds.round_gap_ms(
@@ -201,6 +201,8 @@ class StandbyLoop:
             pause_max_ms=options.pause_max_ms,
             took_ms=pace.took_ms,
         )
+        if rounds.is_last_round_due(state, standby):
+            gap_ms = 0 if standby.failure is None else rounds.RETRY_MS_MIN
         return (pace.ended_ms + gap_ms - self._clock.monotonic_ms()) / 1000
 
     async def _run_round(

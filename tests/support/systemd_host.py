@@ -14,6 +14,7 @@ import os
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -21,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import cube
-from tests.faults.networks import Hosts
+from tests.faults.networks import Hosts, inside
 
 BOOT_TIMEOUT_S = 60.0  # this timeout is generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
@@ -43,8 +44,8 @@ MASKED = (
     "sys-kernel-tracing.mount", "sys-fs-fuse-connections.mount", "modprobe@configfs.service",
     "modprobe@drm.service", "modprobe@dm_mod.service", "modprobe@loop.service",
     "modprobe@efi_pstore.service", "modprobe@fuse.service",
-    "docker.service", "docker.socket", "containerd.service",
 )  # fmt: skip
+ENGINE_UNITS = ("docker.service", "docker.socket", "containerd.service")
 _UNSHARE_SCRIPT = r"""
 echo $$ > "$GROUP/cgroup.procs"
 exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup bash -c "$SECOND" 2> "$D/errors"
@@ -70,6 +71,8 @@ mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
 mount -t tmpfs -o mode=1777 tmpfs dev/shm
 mount --bind "$D/system" etc/systemd/system
 mount --bind "$D/journal" var/log/journal
+mkdir -p "$D/docker" var/lib/docker
+mount --bind "$D/docker" var/lib/docker  # the engine's overlays cannot be on another overlay
 hostname "$NAME"
 echo "$NAME" > etc/hostname
 echo "$MACHINE" > etc/machine-id
@@ -91,7 +94,7 @@ class SystemdHost:
         self._directory = LAYERS / f"cube-test-{os.getpid()}-{name}"
         for part in ("upper", "work", "root", "system"):
             (self._directory / part).mkdir(parents=True)
-        for unit in MASKED:
+        for unit in (*MASKED, *ENGINE_UNITS):
             (self._directory / "system" / unit).symlink_to("/dev/null")
         self._group = _cgroup2_root() / self._directory.name
         self._outer: subprocess.Popen[bytes] | None = None
@@ -128,6 +131,13 @@ class SystemdHost:
         )
         self.run("find", *map(str, steps), "-maxdepth", "0", *repair)
         self.run("find", "-H", *map(str, trees), *repair)
+
+    def start_engine(self) -> None:
+        """Enable Debian's own units for Docker, and give the engine the busybox image."""
+        self.run("systemctl", "unmask", *ENGINE_UNITS)
+        self.run("systemctl", "enable", "--now", *ENGINE_UNITS)
+        script = Path(cube.__file__).parents[1] / "scripts" / "tools" / "busybox-image"
+        self.run(sys.executable, str(script), "--host", "unix:///run/docker.sock")
 
     def _has_booted(self) -> bool:
         assert self._outer is not None
@@ -167,6 +177,18 @@ class SystemdHost:
         spaces = ("-m", "-u", "-i", "-n", "-p", "-C", "-r", "-w")
         return ["nsenter", f"--target={self._pid}", *spaces, "--"]
 
+    def dial(self, address: str, port: int, timeout_s: float) -> socket.socket:
+        """Open a TCP connection from this host's network, even while the host is off."""
+        with inside(f"/run/netns/{self._network}"):
+            sock = socket.socket()
+        try:
+            sock.settimeout(timeout_s)
+            sock.connect((address, port))
+        except OSError:
+            sock.close()
+            raise
+        return sock
+
     def shell(self) -> None:
         path = f"{Path(CUBE).parent}:{PATH}"
         subprocess.run([*self.inside(), "bash"], check=False, env={**os.environ, "PATH": path})
@@ -175,6 +197,14 @@ class SystemdHost:
         """Run a `cube` command on the host and return its combined stdout and stderr."""
         result = self.run(CUBE, *args, code=code, **env)
         return result.stdout + result.stderr
+
+    def begin_shutdown(self) -> None:
+        self.run("systemctl", "poweroff", "--no-block", code=None)
+
+    def wait_until_off(self) -> None:
+        assert self._outer is not None
+        self._outer.wait(COMMAND_TIMEOUT_S)
+        self._pid, self._outer = 0, None
 
     def power_off(self) -> None:
         """Kill the host abruptly, as a power cut would."""

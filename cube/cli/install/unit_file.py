@@ -66,7 +66,8 @@ def unit(settings: UnitSettings) -> str:
 [Unit]
 Description=Cube agent
 Wants=network-online.target
-After=network-online.target time-sync.target docker.service
+# At a shutdown, the agent needs the network and the engine to send the last copies of volumes.
+After=network-online.target time-sync.target docker.service snap.docker.dockerd.service
 StartLimitIntervalSec=0
 
 [Service]

@@ -162,7 +162,7 @@ def announce_shutdown(draft: Draft, body: AnnounceShutdown) -> Outcome:
     if body.step is ShutdownStep.STOPPING:
         shutdown = Shutdown(body.tasks)
     elif body.step is ShutdownStep.STOPPED and node.shutdown is not None:
-        shutdown = Shutdown(node.shutdown.tasks, draft.now_ms)
+        shutdown = Shutdown(node.shutdown.tasks, node.shutdown.stopped_by_ms or draft.now_ms)
     if shutdown == node.shutdown:
         return Done(changed=False)
     kind = "restarted" if shutdown is None else "shutdown"

@@ -56,7 +56,7 @@ def is_last_round_due(state: ClusterState, standby: Standby) -> bool:
     source = state.nodes.get(standby.source)
     if source is None or source.shutdown is None or not source.shutdown.stopped_by_ms:
         return False
-    return standby.failure is None and lacks_last_copy(state, source.id, standby.copy)
+    return lacks_last_copy(state, source.id, standby.copy)
 
 
 def must_have_files(state: ClusterState, standby: Standby) -> bool:
