@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.operation_loop import Runner, RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.frozen_tasks import when_thawed
+from cube.worker.volume_watch import VolumeWatch
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.restic import Restic
@@ -51,6 +52,7 @@ class NodeBackups:
         self._disk = disk
         self._creating = asyncio.Lock()
         self.standbys: StandbyLoop | None = None  # None until the loops have started
+        self._watch: VolumeWatch | None = None
 
     def repository(self, address: str = "") -> Restic:
         """Return a restic client that uses the password and credentials stored in the cluster.
@@ -116,6 +118,7 @@ class NodeBackups:
     def loops(
         self, node: Node, outside: Outside
     ) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
+        self._watch = node.volume_watch
         schedule = BackupScheduleLoop(
             node_id=node.id,
             states=outside.feed,
@@ -144,7 +147,12 @@ class NodeBackups:
             freezer=Freezer(toolbox, base.data_dir / FROZEN_FILE),
             clock=base.time,
             node_id=base.node_id,
+            on_copied=self._check_contents,
         )
+
+    async def _check_contents(self, names: Container[str]) -> None:
+        if self._watch is not None:
+            await self._watch.check(names)
 
     async def _recover(self) -> None:
         while True:

@@ -39,6 +39,7 @@ SINCE: dict[str, int] = {
     "Node.shutdown": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
+    "RecordStandbyRound.deleted": 5,
     "ReportVolumes": 5,
     "SetAsideCopy.series": 5,
     "Volume.target": 5,

@@ -1,8 +1,13 @@
 """Decide which volumes a task mounts, what they must hold, and when their data is missing.
 
-Cube never starts a task on empty storage where data is known or expected. A volume that a task has
-emptied looks like one that lost its data, so it counts as missing until the task has filled it
-again, or has kept running for EMPTY_RUN_MS.
+Cube never starts a task on empty storage where data is known or expected. Nobody can see who has
+deleted a file, so a spool that its task has drained looks like a database that lost its data. They
+differ in what happens next. An emptied volume counts as missing until one of these shows that its
+tasks do not mind, and from then on it may be empty:
+
+- They all keep running, and either fill it again or last for EMPTY_RUN_MS.
+- A task that runs to completion leaves it empty, and succeeds.
+- A service is stopped or killed without having failed, and there is no copy to go back to.
 """
 
 from __future__ import annotations
@@ -12,20 +17,24 @@ from collections.abc import Mapping
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
+from cube.model.commands.storage import SeenVolume
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.launch import LaunchCopy
-from cube.model.lifecycle import PARTITIONED
+from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
 from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.storage.operations import Contents, VolumeData
-from cube.model.storage.volumes import Volume, volumes_of
+from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
 
-EMPTY_RUN_MS = 600_000
+VOLUME_MISSING = "volume_missing"  # the reason of a start that was refused for lack of data
+EMPTY_RUN_MS = 90_000  # PostgreSQL runs on for up to a minute without its files
+KILLED_RUN_MS = 10_000  # a kill that comes sooner may be a part of the same accident
+_SIGNALLED = (137, 143)  # the exit codes for SIGKILL and SIGTERM
 
 
 def anonymous_volumes(
@@ -123,12 +132,10 @@ def expected_contents(state: ClusterState, node_id: NodeId, name: str) -> Conten
     ]
     if name.startswith("/") or (users and all(group.disposable for _, group in users)):
         return Contents.ABSENT
-    data, standby = state.storage.data_of(node_id, name), state.storage.standby_of(node_id, name)
-    copy = None if standby is None else standby.copy
+    data = state.storage.data_of(node_id, name)
     must_exist = (
         data.must_exist
-        or data.backup is not None
-        or (copy is not None and copy.size_bytes > 0 and name in copy.names)
+        or _has_copy(state, data)
         or (not data.copy_id and any(needs_existing(job, name) for job, _ in users))
     )
     return max(data.contents, Contents.EMPTY if must_exist else Contents.ABSENT)
@@ -140,29 +147,106 @@ def needs_existing(job: Job, name: str) -> bool:
     return options is not None and options.external and job.versions[-1].format == "compose"
 
 
-def after_seeing(state: ClusterState, data: VolumeData, found: Contents, now_ms: int) -> VolumeData:
+def unrecorded_volumes(state: ClusterState, node_id: NodeId) -> set[str]:
+    """Return the node's volumes that have no record, because their group runs on every node."""
+    return {
+        name
+        for task in state.tasks_of_node(node_id)
+        if may_keep_data(state, task)
+        and (group := state.group_of(task)) is not None
+        and state.jobs[task.job_id].spec.is_everywhere(group)
+        for name in volumes_of(group)
+        if not name.startswith("/")
+    }
+
+
+def after_seeing(
+    state: ClusterState, data: VolumeData, seen: SeenVolume, now_ms: int
+) -> VolumeData:
     """Return a volume's record, updated with what its node has found in it."""
-    is_missing = found < expected_contents(state, data.node_id, data.name)
+    is_missing = seen.contents < expected_contents(state, data.node_id, data.name)
     since_ms, may_be_empty = data.missing_since_ms, data.may_be_empty
-    if since_ms and found is not Contents.ABSENT and _has_survivor(state, data):
-        is_missing = is_missing and now_ms < since_ms + EMPTY_RUN_MS
-        may_be_empty = not is_missing
+    if seen.contents is not Contents.ABSENT and data.contents > Contents.EMPTY:
+        is_outlived = since_ms and (not is_missing or now_ms >= since_ms + EMPTY_RUN_MS)
+        if (is_missing and seen.is_left_by_task) or (is_outlived and _carries_on(state, data)):
+            is_missing, may_be_empty = False, True
     return msgspec.structs.replace(
         data,
-        contents=Contents.EMPTY if may_be_empty else max(data.contents, found),
+        contents=Contents.EMPTY if may_be_empty else max(data.contents, seen.contents),
         missing_since_ms=(since_ms or now_ms) if is_missing else 0,
         may_be_empty=may_be_empty,
     )
 
 
-def _has_survivor(state: ClusterState, data: VolumeData) -> bool:
-    """Return True if a task has been serving ever since the volume's data went missing."""
-    return any(
-        task.serving
-        and task.started_at_ms <= data.missing_since_ms
-        and data.name in mounted_by(state, task)
+class Ending(msgspec.Struct, frozen=True):
+    """The end of an attempt that the state does not show yet."""
+
+    task: Task
+    exit_code: int | None
+    was_requested: bool = False
+
+
+def may_have_emptied(state: ClusterState, data: VolumeData, ending: Ending, now_ms: int) -> bool:
+    """Return True if the way in which an attempt ended shows that the volume may be empty."""
+    task = ending.task
+    if task.ended or not _writes_to(state, task, data.name):
+        return False
+    if _runs_to_completion(state, task):
+        return ending.exit_code == 0
+    if _has_copy(state, data) or task.health is Health.UNHEALTHY:
+        return False
+    since_ms = data.missing_since_ms or now_ms
+    if ending.was_requested:
+        is_unharmed = ending.exit_code in (0, *_SIGNALLED)
+    else:
+        is_unharmed = ending.exit_code in _SIGNALLED and now_ms >= since_ms + KILLED_RUN_MS
+    return is_unharmed and not _has_casualty(state, data, since_ms)
+
+
+def _has_copy(state: ClusterState, data: VolumeData) -> bool:
+    standby = state.storage.standby_of(data.node_id, data.name)
+    copy = None if standby is None else standby.copy
+    has_standby = copy is not None and copy.size_bytes > 0 and data.name in copy.names
+    return has_standby or data.backup is not None
+
+
+def _carries_on(state: ClusterState, data: VolumeData) -> bool:
+    """Return True if the volume's tasks have been running ever since it was found empty."""
+    return not _has_casualty(state, data, data.missing_since_ms) and any(
+        _has_run_since(task, data.missing_since_ms) and _writes_to(state, task, data.name)
         for task in state.tasks_of_node(data.node_id)
     )
+
+
+def _has_casualty(state: ClusterState, data: VolumeData, since_ms: int) -> bool:
+    """Return True if a service that mounts the volume has failed or restarted since that time."""
+    tasks = sorted(state.tasks_of_node(data.node_id), key=lambda task: task.fence)
+    newest = {(task.job_id, task.group, task.slot): task for task in tasks}
+    return any(
+        task.desired is Desired.RUN
+        and (task.started_at_ms or task.attempt > 1 or task.ended)
+        and not _has_run_since(task, since_ms)
+        and data.name in mounted_by(state, task)
+        and not _runs_to_completion(state, task)
+        for task in newest.values()
+    )
+
+
+def _has_run_since(task: Task, since_ms: int) -> bool:
+    is_well = task.state is TaskState.RUNNING and task.health is not Health.UNHEALTHY
+    return is_well and task.started_at_ms <= since_ms
+
+
+def _writes_to(state: ClusterState, task: Task, name: str) -> bool:
+    group = state.group_of(task)
+    anonymous = (record.name for record in anonymous_volumes_of(state, task))
+    return group is not None and (name in written_by(group) or name in anonymous)
+
+
+def _runs_to_completion(state: ClusterState, task: Task) -> bool:
+    group = state.group_of(task)
+    is_service = state.jobs[task.job_id].spec.type in (JobType.SERVICE, JobType.SYSTEM)
+    return not is_service or bool(task.one_off) or (group is not None and group.one_shot)
 
 
 def launch_copies(state: ClusterState, task: Task) -> dict[str, LaunchCopy]:

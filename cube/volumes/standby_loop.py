@@ -13,6 +13,8 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
+import msgspec
+
 from cube.asyncutil.timeouts import within
 from cube.asyncutil.turns import Turns
 from cube.cluster.proposer import Propose
@@ -20,6 +22,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
+from cube.model.levels import SINCE
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
@@ -37,6 +40,7 @@ IMAGE_POLL_S = 5.0
 COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
 PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
+_DELETED_LEVEL = SINCE["RecordStandbyRound.deleted"]
 
 _log = logging.getLogger(__name__)
 
@@ -223,6 +227,8 @@ class StandbyLoop:
         if missing := self._states.state.storage.missing(standby.source, standby.names):
             failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
+        if record.failure is not None and self._states.state.level >= _DELETED_LEVEL:
+            record = msgspec.structs.replace(record, deleted=await self._deleted(standby))
         accepted = await self._record(record)
         pace.ended_ms = self._clock.monotonic_ms()
         pace.took_ms = pace.ended_ms - began_ms
@@ -271,14 +277,19 @@ class StandbyLoop:
         while True:
             await asyncio.sleep(COPY_POLL_S)
             standby = self._states.state.storage.standby(id_)
-            if standby is None or standby.failure is not None or not standby.has_own_copy:
-                continue
-            assert standby.copy is not None
-            needed = {engine_name(name, standby.copy.copy_id) for name in standby.names}
-            with contextlib.suppress(VolumeFailed):
-                if missing := needed.difference(await self._disk().names()):
-                    _log.warning("standby_copy_missing names=%s", ",".join(sorted(missing)))
-                    pace.ended_ms = None
+            if standby is not None and (deleted := await self._deleted(standby)):
+                _log.warning("standby_copy_missing names=%s", ",".join(deleted))
+                pace.ended_ms = None
+
+    async def _deleted(self, standby: Standby) -> tuple[str, ...]:
+        """Return the volumes whose good copy should be on this node, but is known not to be."""
+        if (copy := standby.copy) is None or not standby.has_own_copy:
+            return ()
+        try:
+            present = await self._disk().names()
+        except VolumeFailed:
+            return ()
+        return tuple(name for name in copy.names if engine_name(name, copy.copy_id) not in present)
 
     async def _keep_images(self, id_: str) -> None:
         """Pull the images of the set's tasks, so that a failover does not have to wait for them."""

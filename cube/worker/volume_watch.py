@@ -19,13 +19,23 @@ from cube.model.job import MOUNTS_MAX, DriverName
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
-from cube.model.volume_contents import after_seeing, may_keep_data, mounted_by
+from cube.model.volume_contents import (
+    VOLUME_MISSING,
+    Ending,
+    after_seeing,
+    may_have_emptied,
+    may_keep_data,
+    mounted_by,
+    unrecorded_volumes,
+)
 from cube.model.volume_sets import sets_on
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volumes import VolumeInspector
 
-POLL_S_MIN, POLL_S_MAX = 0.5, 3.0  # the interval doubles from the moment when a task starts
+POLL_S_MIN, POLL_S_MAX = 0.5, 10.0
+POLL_GROWTH = 1.25  # the interval grows by this factor with each look after a task has started
+STOP_DELAY_S_MAX = 3.0  # how long a look may delay the news that an attempt has stopped
 REST_FACTOR = 10  # a look at large volumes is followed by a pause this many times as long
 REST_S_MAX = 60.0
 LEVEL = SINCE[ReportVolumes.__name__]
@@ -61,7 +71,7 @@ class VolumeWatch:
         while self._driver is not None:
             has_started = await within(pause_s, self._has_started.wait())
             self._has_started.clear()
-            pause_s = POLL_S_MIN if has_started else min(2 * pause_s, POLL_S_MAX)
+            pause_s = POLL_S_MIN if has_started else min(POLL_GROWTH * pause_s, POLL_S_MAX)
             began_s = loop.time()
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await self.look()
@@ -74,11 +84,33 @@ class VolumeWatch:
         """
         if any(report.state is TaskState.RUNNING for report in reports):
             self._has_started.set()
-        ended = {report.task_id for report in reports if report.exit_code is not None}
+        tasks = self._states.state.tasks
+        endings = [
+            Ending(tasks[report.task_id], report.exit_code)
+            for report in reports
+            if report.task_id in tasks
+            and (report.exit_code is not None or report.reason == VOLUME_MISSING)
+        ]
+        await self._look_after(endings)
+
+    async def after_stop(self, task_id: TaskId, exit_code: int | None) -> None:
+        """Report what a task that was asked to stop has left behind, before it can start again."""
         state = self._states.state
-        tasks = filter(None, map(state.tasks.get, ended if self._driver else ()))
-        if any(self._is_undecided(state, task) or mounted_by(state, task) for task in tasks):
-            await self.look(ended)
+        if (task := state.tasks.get(task_id)) is not None and mounted_by(state, task):
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                ending = Ending(task, exit_code, was_requested=True)
+                await within(STOP_DELAY_S_MAX, self._look_after([ending]))
+
+    async def _look_after(self, endings: Sequence[Ending]) -> None:
+        state = self._states.state
+        names = {name for one in endings for name in mounted_by(state, one.task)}
+        if names or any(self._is_undecided(state, one.task) for one in endings):
+            await self._look({one.task.id for one in endings}, names, endings)
+
+    async def check(self, names: Container[str]) -> None:
+        """Examine volumes that have just been copied, so that an empty copy does not count."""
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            await self._look((), names, ())
 
     def undecided(self) -> list[Task]:
         """Return the tasks that may still write to an anonymous volume for the first time."""
@@ -90,11 +122,17 @@ class VolumeWatch:
         is_open = (task.id, task.attempt) not in self._settled
         return is_open and task.driver == DriverName.DOCKER and may_keep_data(state, task)
 
-    async def look(self, only: Container[TaskId] | None = None) -> None:
-        """Examine the volumes, and report what is new. May raise Unavailable or OutcomeUnknown.
+    async def look(self) -> None:
+        """Examine the volumes, and report what is new. May raise Unavailable or OutcomeUnknown."""
+        await self._look(None, None, ())
 
-        `only` limits the tasks whose anonymous volumes are examined.
-        """
+    async def _look(
+        self,
+        only: Container[TaskId] | None,
+        names: Container[str] | None,
+        endings: Sequence[Ending],
+    ) -> None:
+        """Examine the anonymous volumes of the tasks `only`, and `names`. None stands for all."""
         if self._driver is None or not _can_reach_level(self._states.state):
             return
         async with self._looking:
@@ -106,7 +144,8 @@ class VolumeWatch:
                         return
                     # An update would lose this data, which matters more than the way back.
                     await self._propose(RaiseLevel(LEVEL), actor=f"node:{self._node_id}")
-                report = ReportVolumes(self._node_id, written, await self._seen(self._driver))
+                seen = await self._seen(self._driver, names, endings)
+                report = ReportVolumes(self._node_id, written, seen)
             except DriverFailed as failure:
                 _log.debug("volumes_not_examined code=%s", failure.code)
                 return
@@ -138,19 +177,25 @@ class VolumeWatch:
         self._settled &= {(task.id, task.attempt) for task in on_node}
         return tuple(written)
 
-    async def _seen(self, driver: VolumeInspector) -> tuple[SeenVolume, ...]:
+    async def _seen(
+        self, driver: VolumeInspector, only: Container[str] | None, endings: Sequence[Ending]
+    ) -> tuple[SeenVolume, ...]:
         state = self._states.state
-        names = (name for one in sets_on(state, self._node_id) for name in one.named_volumes)
-        records = [state.storage.data_of(self._node_id, name) for name in names]
-        found = (
-            await driver.volume_contents([one.engine_name for one in records]) if records else {}
-        )
-        return tuple(
-            SeenVolume(data.name, data.engine_name, found[data.engine_name])
-            for data in records
-            if data.engine_name in found
-            and after_seeing(state, data, found[data.engine_name], self._clock.now_ms()) != data
-        )
+        names = {name for one in sets_on(state, self._node_id) for name in one.named_volumes}
+        records = [
+            state.storage.data_of(self._node_id, name)
+            for name in sorted(names | unrecorded_volumes(state, self._node_id))
+            if only is None or name in only
+        ]
+        engine_names = [data.engine_name for data in records]
+        found = await driver.volume_contents(engine_names) if records else {}
+        changed, now_ms = [], self._clock.now_ms()
+        for data in (one for one in records if one.engine_name in found):
+            is_left = any(may_have_emptied(state, data, one, now_ms) for one in endings)
+            seen = SeenVolume(data.name, data.engine_name, found[data.engine_name], is_left)
+            if after_seeing(state, data, seen, now_ms) != data:
+                changed.append(seen)
+        return tuple(changed)
 
 
 def _can_reach_level(state: ClusterState) -> bool:

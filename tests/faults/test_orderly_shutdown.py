@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.harness import Json, wait_for
 from tests.faults.engines import PROGRAMS
-from tests.support.systemd_host import SystemdHost, systemd_hosts
+from tests.support.systemd_host import CUBE, SystemdHost, systemd_hosts
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.needs("systemctl", *PROGRAMS)]
 
@@ -59,7 +59,7 @@ def form_cluster(hosts: list[SystemdHost]) -> None:
 
 
 def volume(host: SystemdHost) -> Json:
-    return dict(json.loads(host.cube("volume", "ls", "-o", "json"))["items"][0])
+    return dict(json.loads(host.run(CUBE, "volume", "ls", "-o", "json").stdout)["items"][0])
 
 
 @contextlib.contextmanager

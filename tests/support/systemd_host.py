@@ -26,6 +26,7 @@ from tests.faults.networks import Hosts, inside
 
 BOOT_TIMEOUT_S = 60.0  # this timeout is generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
+SHUTDOWN_TIMEOUT_S = 85.0  # systemd waits 90 s for a process that ignores SIGTERM
 CUBE = str(Path(sys.executable).with_name("cube"))
 # Use a tmpfs, because an overlay's upper directory cannot be inside its lower directory.
 LAYERS = Path("/dev/shm")
@@ -203,7 +204,7 @@ class SystemdHost:
 
     def wait_until_off(self) -> None:
         assert self._outer is not None
-        self._outer.wait(COMMAND_TIMEOUT_S)
+        self._outer.wait(SHUTDOWN_TIMEOUT_S)
         self._pid, self._outer = 0, None
 
     def power_off(self) -> None:

@@ -26,6 +26,7 @@ from cube.api.render_volumes import (
 )
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.missing_data import missing_everywhere
 from cube.model.diagnostics.volume_standbys import failovers_of, watched_sets
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
@@ -65,7 +66,9 @@ LIST_TIMEOUT_S = 10.0  # how long to wait for another node's list of volumes
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     """List the tasks' volumes and the nodes on which they are stored."""
     state = call.state
-    volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
+    is_retired = query.flag(call.query, "retired")
+    volumes = all_volumes(state, retired=is_retired)
+    volumes += [] if is_retired else missing_everywhere(state)
     page, following = query.sorted_page(volumes, _key, call.query)
     intervals = _backup_intervals(state, {volume.node_id for volume in page})
     now_ms = call.api.now_ms()
@@ -170,8 +173,8 @@ def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
     """
     lost = [
         volume
-        for volume in records_named(state, body.name)
-        if body.lost_with in ("", volume.lost_with, volume.node_id)
+        for volume in (*records_named(state, body.name), *missing_everywhere(state))
+        if volume.name == body.name and body.lost_with in ("", volume.lost_with, volume.node_id)
         if volume.lost_with or (body.empty and state.storage.missing(volume.node_id, [body.name]))
     ]
     # Prefer active records, so that the record of a volume that is no longer mounted by any job

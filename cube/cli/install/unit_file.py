@@ -67,7 +67,7 @@ def unit(settings: UnitSettings) -> str:
 Description=Cube agent
 Wants=network-online.target
 # At a shutdown, the agent needs the network and the engine to send the last copies of volumes.
-After=network-online.target time-sync.target docker.service snap.docker.dockerd.service
+After=network-online.target time-sync.target dbus.service docker.service snap.docker.dockerd.service
 StartLimitIntervalSec=0
 
 [Service]

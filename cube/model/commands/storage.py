@@ -104,11 +104,15 @@ class WrittenVolume(msgspec.Struct, frozen=True):
 
 
 class SeenVolume(msgspec.Struct, frozen=True):
-    """What a node found in the Docker volume that it took for the volume's current copy."""
+    """What a node found in the Docker volume that it took for the volume's current copy.
+
+    `is_left_by_task` is the node's result of cube.model.volume_contents.may_have_emptied.
+    """
 
     name: str
     engine_name: str
     contents: Contents
+    is_left_by_task: bool = False
 
 
 class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):

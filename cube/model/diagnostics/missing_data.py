@@ -5,9 +5,11 @@ from __future__ import annotations
 from cube.model.cluster import ClusterState
 from cube.model.failovers import usable_copy
 from cube.model.storage.operations import VolumeData
+from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
 from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
-from cube.model.volume_sets import set_or_alone
+from cube.model.volume_contents import mounted_by, unrecorded_volumes
+from cube.model.volume_sets import set_of, set_or_alone
 
 
 def describe_missing(state: ClusterState, data: VolumeData) -> str:
@@ -20,6 +22,9 @@ def describe_missing(state: ClusterState, data: VolumeData) -> str:
 def remedies(state: ClusterState, data: VolumeData) -> list[str]:
     """Return the commands that give a volume data again, with the newest data first."""
     reference = volume_reference(state, data.node_id, data.name)
+    if data.name in unrecorded_volumes(state, data.node_id):
+        node = state.name_of_node(data.node_id)
+        return [f"cube volume recover {data.name}@{node} --empty    starts afresh"]
     sources = []
     if copy := usable_copy(state, set_or_alone(state, data.node_id, data.name)):
         node = state.name_of_node(copy.node_id)
@@ -39,13 +44,34 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
     ]
 
 
+def missing_everywhere(state: ClusterState) -> list[Volume]:
+    """Return a stand-in record for each missing volume of a group that runs on every node."""
+    found = {
+        (data.node_id, data.name): Volume(
+            name=data.name,
+            node_id=data.node_id,
+            job_id=task.job_id,
+            job=task.job,
+            group=task.group,
+            slot=task.slot,
+            created_at_ms=state.jobs[task.job_id].created_at_ms,
+        )
+        for data in state.storage.data.values()
+        if data.missing_since_ms and data.name in unrecorded_volumes(state, data.node_id)
+        for task in state.tasks_of_node(data.node_id)
+        if data.name in mounted_by(state, task)
+    }
+    return [one for key, one in found.items() if set_of(state, *key) is None]
+
+
 def missing_data_warnings(state: ClusterState) -> list[str]:
     """Return a warning for each job's volume whose data is missing."""
+    everywhere = missing_everywhere(state)
     warnings = {
         f"{describe_missing(state, data)}; see cube why {record.job}"
         for data in state.storage.data.values()
         if data.missing_since_ms and data.node_id in state.nodes
-        for record in records_named(state, data.name)
-        if record.node_id == data.node_id and not record.is_retired
+        for record in (*records_named(state, data.name), *everywhere)
+        if (record.node_id, record.name) == (data.node_id, data.name) and not record.is_retired
     }
     return sorted(warnings)[:WARNINGS_MAX]

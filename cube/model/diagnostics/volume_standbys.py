@@ -129,7 +129,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause = f"{target} has not finished a round in time"
         hint = "if this lasts, choose a longer standby interval"
     if copy is None:
-        return f"{cause}; there is no copy yet; {hint}"
+        lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
+        return f"{cause}; {lack}; {hint}"
     last = f"its copy is good until {format_time(copy.at_ms)}"
     if 0 < options.max_loss_ms < now_ms - copy.at_ms:
         limit = format_duration(options.max_loss_ms)

@@ -62,8 +62,9 @@ class Contents(enum.IntEnum):
     """What a Docker volume holds, from least to most."""
 
     ABSENT = 0
-    EMPTY = 1  # nothing but hidden files, sockets and the like
-    FILLED = 2
+    EMPTY = 1  # nothing but sockets, pid files and the like
+    HIDDEN = 2  # only the names that begin with a dot, which remain after `rm -rf *`
+    FILLED = 3
 
 
 class OperationStep(enum.StrEnum):

@@ -154,7 +154,8 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
 
     With neither `copy` nor `failure`, only the number advances. A node sends such a command before
     its first round, so that a delayed command of an earlier agent cannot swap the copies while this
-    agent is writing to the spare.
+    agent is writing to the spare. A failed round names in `deleted` the volumes whose good copy
+    no longer exists.
     """
 
     id: str
@@ -162,6 +163,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     copy: StandbyCopy | None = None
     age_ms: int = 0
     failure: VolumeFailure | None = None
+    deleted: tuple[str, ...] = ()
 
 
 class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):

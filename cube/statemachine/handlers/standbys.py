@@ -138,6 +138,8 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
     if body.failure is not None:
         failure = VolumeFailure(body.failure.code, body.failure.detail[:DETAIL_CHARS_MAX])
         after = msgspec.structs.replace(after, failure=failure, failures=standby.failures + 1)
+        if body.deleted and standby.has_own_copy:
+            after = _without_copies(after, body.deleted)
         if standby.failure is None:
             _announce(draft, standby, "failed", failure.code.value)
     elif body.copy is not None:
@@ -187,19 +189,25 @@ def count_failed_failover(
     standby = draft.storage.standby_of(request.source, request.names[0])
     if standby is None:
         return
-    count, copy = standby.failed_failovers + request.is_automatic, standby.copy
-    salvage_id = standby.salvage_id
+    count = standby.failed_failovers + request.is_automatic
     if failure.code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT):
         count = FAILOVER_ATTEMPTS_MAX
-    if failure.code is FailureCode.NO_DATA and copy is not None:
-        # The volume was deleted by hand, so stop offering it as a reason to give up the home.
-        names = tuple(name for name in copy.names if name != failure.detail)
-        copy = msgspec.structs.replace(copy, names=names) if names else None
-        salvage_id = standby.spare_id if standby.has_own_copy else ""
-    after = msgspec.structs.replace(
-        standby, failed_failovers=count, copy=copy, salvage_id=salvage_id
-    )
+    after = msgspec.structs.replace(standby, failed_failovers=count)
+    if failure.code is FailureCode.NO_DATA:
+        after = _without_copies(after, (failure.detail,))
     _store(draft, [after if one is standby else one for one in draft.storage.standbys])
+
+
+def _without_copies(standby: Standby, deleted: Collection[str]) -> Standby:
+    """Stop offering copies that were deleted by hand as a reason to give up the home."""
+    if (copy := standby.copy) is None:
+        return standby
+    names = tuple(name for name in copy.names if name not in deleted)
+    return msgspec.structs.replace(
+        standby,
+        copy=msgspec.structs.replace(copy, names=names) if names else None,
+        salvage_id=standby.spare_id if standby.has_own_copy else "",
+    )
 
 
 def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:

@@ -33,7 +33,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import RelocateVolume, Volume, retired_id
 from cube.model.task import Task
 from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_contents import after_seeing, may_keep_data
+from cube.model.volume_contents import after_seeing, may_keep_data, unrecorded_volumes
 from cube.model.volume_sets import set_of, set_or_alone
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -65,19 +65,20 @@ def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> 
 
 
 def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
-    before, volume_set = (
-        draft.storage.data_of(node_id, seen.name),
-        set_of(draft.base, node_id, seen.name),
-    )
-    after = after_seeing(draft.base, before, seen.contents, draft.now_ms)
-    if volume_set is None or before.engine_name != seen.engine_name or after == before:
+    state, before = draft.base, draft.storage.data_of(node_id, seen.name)
+    after = after_seeing(state, before, seen, draft.now_ms)
+    is_known = set_of(state, node_id, seen.name) or seen.name in unrecorded_volumes(state, node_id)
+    if not is_known or before.engine_name != seen.engine_name or after == before:
         return
-    put_data(draft, after)
-    if after.may_be_empty and not before.may_be_empty:
-        # The task may have initialised a new database, which must not replace the old one.
+    is_back = before.missing_since_ms and not after.missing_since_ms
+    if is_back or after.may_be_empty != before.may_be_empty:
+        # The volume may hold a new database, which must not take the place of the old one's copies.
         standbys.set_copy_aside(draft, node_id, seen.name)
-    if before.missing_since_ms and not after.missing_since_ms:
-        revive_slots(draft, volume_set, StopReason.VOLUME_RESTORED)
+        if after.backup is not None:
+            series = f"{node_id}.{draft.index}"
+            after = msgspec.structs.replace(after, series=series, backup=None)
+        revive_slots(draft, set_or_alone(state, node_id, seen.name), StopReason.VOLUME_RESTORED)
+    put_data(draft, after)
     if before.missing_since_ms != after.missing_since_ms:
         kind = "volume_missing" if after.missing_since_ms else "volume_found"
         announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")
@@ -87,7 +88,7 @@ def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
     """Give up the missing data of a job's volume. Return None if that is not what `body` asks."""
     old = draft.storage.data_of(body.node_id, body.name)
     volume_set = set_or_alone(draft.base, body.node_id, body.name)
-    is_used = any(
+    is_used = body.name in unrecorded_volumes(draft.base, body.node_id) or any(
         record.name == body.name and not (record.is_retired or record.lost_with)
         for record in volume_set.records
     )

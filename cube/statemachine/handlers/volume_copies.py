@@ -101,7 +101,9 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
     def is_needed_placeholder(data: VolumeData) -> bool:
         place = data.node_id, data.name
         is_needed = place in hidden or place in series or data.name in mounted
-        return is_needed and bool(data.copy_id) and draft.node(data.node_id) is not None
+        is_watched = data.name in mounted and bool(data.contents)
+        is_needed = is_watched or (is_needed and bool(data.copy_id))
+        return is_needed and draft.node(data.node_id) is not None
 
     kept = {
         key: one for key, one in storage.data.items() if key in in_use or is_needed_placeholder(one)

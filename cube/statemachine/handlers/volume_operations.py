@@ -505,7 +505,12 @@ def _replace_copy(
         put_placeholder(draft, request.source, name, request.id)
     new = msgspec.structs.replace(old, node_id=request.target, copy_id=copy_id, must_exist=True)
     if request.kind is not OperationKind.MOVE:
-        new = msgspec.structs.replace(new, contents=Contents.ABSENT, missing_since_ms=0)
+        new = msgspec.structs.replace(
+            new,
+            contents=old.contents if _has_files(draft.base, request) else Contents.ABSENT,
+            missing_since_ms=0,
+            may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
+        )
     if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
         new = msgspec.structs.replace(new, backup=None)  # it is of other data, so a new one is due
     if not is_mounted and not old.must_exist:  # an import has created the volume
@@ -521,6 +526,14 @@ def _replace_copy(
         at_ms=draft.now_ms,
     )
     set_aside(draft, aside)
+
+
+def _has_files(state: ClusterState, request: StartVolumeOperation) -> bool:
+    """Return True for a failover to a copy that must not be empty. Only its total size is known."""
+    standby = state.storage.standby_of(request.source, request.names[0])
+    if request.kind is not OperationKind.FAILOVER or standby is None or standby.copy is None:
+        return False
+    return len(standby.copy.names) == 1 and standby.copy.size_bytes > 0
 
 
 def fail_operations_of(draft: Draft, node: Node) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cube.asyncutil.turns import Turns
@@ -30,6 +30,12 @@ TURN_S = 30.0
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 2.0  # lets a task that is starting or stopping settle
 
+OnCopied = Callable[[Container[str]], Awaitable[None]]
+
+
+async def _ignore(_names: Container[str]) -> None:
+    pass
+
 
 @dataclass
 class _Shared:
@@ -37,6 +43,7 @@ class _Shared:
 
     freezer: Freezer
     clock: Clock
+    on_copied: OnCopied
     promised_bytes: int = 0  # the free space that running passes count on
     # The monotonic time until which recently frozen volumes should be left alone, by Docker name.
     rest_until_ms: dict[str, int] = field(default_factory=dict)
@@ -121,6 +128,7 @@ class Stage:
         output_of(result)
         if name := output_of(await self.run(scripts.DELETED)):
             raise VolumeFailed(FailureCode.NO_DATA, name.decode())
+        await shared.on_copied(self._volumes)
         return at_ms, freeze.duration_ms
 
     async def _pass(self, begin: str, copy: str) -> ToolResult:
@@ -141,14 +149,24 @@ class Stage:
 
 
 class EngineStaging:
-    """The implementation of cube.ports.volume_backups.Staging for a Docker Engine."""
+    """The implementation of cube.ports.volume_backups.Staging for a Docker Engine.
+
+    `on_copied` is awaited with the volumes' names after each freeze, before the copy is used.
+    """
 
     def __init__(
-        self, *, toolbox: Toolbox, disk: VolumeDisk, freezer: Freezer, clock: Clock, node_id: NodeId
+        self,
+        *,
+        toolbox: Toolbox,
+        disk: VolumeDisk,
+        freezer: Freezer,
+        clock: Clock,
+        node_id: NodeId,
+        on_copied: OnCopied = _ignore,
     ) -> None:
         self._toolbox = toolbox
         self._disk = disk
-        self._shared = _Shared(freezer, clock)
+        self._shared = _Shared(freezer, clock, on_copied)
         self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
         # Copies wait for each other rather than compete for space, but not for a slow one.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cube.model.cluster import ClusterState
 from cube.model.failovers import lacks_last_copy
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.storage.operations import FailureCode, OperationKind
+from cube.model.storage.operations import Contents, FailureCode, OperationKind
 from cube.model.storage.standbys import Standby
 from cube.model.task import Task
 from cube.model.volume_options import options_of_set
@@ -63,7 +63,7 @@ def must_have_files(state: ClusterState, standby: Standby) -> bool:
     """Return True if an empty copy would mean that the source has lost its data."""
     volumes = (state.storage.data_of(standby.source, name) for name in standby.names)
     had_files = standby.copy is not None and standby.copy.size_bytes > 0
-    return had_files and not any(data.may_be_empty for data in volumes)
+    return had_files and any(data.contents is not Contents.EMPTY for data in volumes)
 
 
 def awaits_image_check(state: ClusterState, task: Task) -> bool:

@@ -13,9 +13,12 @@ from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.ids import NodeId
 from cube.model.storage.operations import SetAsideCopy, VolumeData, engine_name
 from cube.model.storage.repository import ADDRESS_EXAMPLE
+from cube.model.units import format_time
 from cube.model.volume_claims import all_volumes, node_name, records_named, unassigned_copies
 from cube.model.volume_sets import VolumeSet, set_of, set_or_alone
 from cube.ports.volumes import VolumeSnapshot
+
+NEW_VOLUME_MS = 7 * 24 * 3_600_000  # a volume is new until its backups span this long
 
 
 def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
@@ -127,6 +130,33 @@ def require_repository(state: ClusterState) -> None:
             "the cluster has no repository for backups",
             hint=f"cube cluster settings volume_repository={ADDRESS_EXAMPLE}",
         )
+
+
+def require_plain_default(
+    state: ClusterState, snapshots: Sequence[VolumeSnapshot], data: VolumeData, reference: str
+) -> None:
+    """Raise Problem if the volume has lately started afresh, and its earlier data has a backup.
+
+    Its own backups may then hold nothing but a newly initialised database.
+    """
+    name = data.name
+    nodes = {record.node_id for record in records_named(state, name)}
+    in_use = {data.series, *(state.storage.data_of(node_id, name).series for node_id in nodes)}
+    ordered = sorted(snapshots, key=lambda snapshot: snapshot.at_ms)
+    own = [one for one in ordered if one.series.get(name) == data.series]
+    earlier = [
+        one
+        for one in ordered
+        if one.series.get(name) not in in_use and not (own and one.at_ms > own[0].at_ms)
+    ]
+    if not own or not earlier or own[-1].at_ms - own[0].at_ms > NEW_VOLUME_MS:
+        return
+    hints = (
+        f"cube volume restore {reference} --at {one.id[:8]}    ({what}, {format_time(one.at_ms)})"
+        for one, what in ((earlier[-1], "its earlier data"), (own[-1], "its newest backup"))
+    )
+    detail = f"volume {name} has started afresh, so its newest backup may lack the data you want"
+    raise Problem("ambiguous", detail, hint="\n".join(hints))
 
 
 def choose_snapshot(

@@ -13,6 +13,7 @@ from cube.api.handlers.storage.lookup import (
     choose_snapshot,
     find_set_aside,
     find_volume,
+    require_plain_default,
     require_repository,
 )
 from cube.api.handlers.storage.snapshots import read_snapshots
@@ -158,6 +159,8 @@ async def plan_restore(
             hint = f"cube volume restore {choice.reference} --at {data.backup.snapshot}"
             hint += "    (its last backup)"
         raise Problem("refused", failure.why, hint=hint) from None
+    if not choice.snapshot and choice.at_ms is None:
+        require_plain_default(state, snapshots, data, choice.reference)
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)

@@ -66,6 +66,7 @@ class Guard:
 
     def run(self) -> int:
         """Return 0 once the container can no longer run, or else EXIT_REPLACED."""
+        signal.signal(signal.SIGTERM, self._on_sigterm)
         self._lease.due_action(monotonic_ms())
         with ignoring(OSError):
             write_over(self._record, self._packed())
@@ -80,6 +81,12 @@ class Guard:
             self._lease.due_action(monotonic_ms())
         self._stop()
         return 0
+
+    def _on_sigterm(self, *_: object) -> None:
+        """Ignore the signal, unless the host would otherwise wait 90 s before it turns off."""
+        is_last_step = read_text("/proc/1/comm").startswith("systemd-shutdow")
+        if is_last_step and not first(self._order, "engine_port"):  # the container ends too
+            os._exit(EXIT_REPLACED)
 
     def _is_replaced(self) -> bool:
         """Return True if the record was replaced or deleted. An error must not end a guard."""

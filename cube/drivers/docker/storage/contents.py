@@ -1,17 +1,18 @@
 """Find out whether a volume holds data, and whether a task has written to it.
 
 An agent that can read the engine's directory looks at names and times there, and follows no links.
-Any other agent asks the engine, and learns only whether the volume is empty. The functions block.
+Any other agent asks the engine, and sees only the first few files. The functions block.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import posixpath
 import re
 import stat
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Iterable
 
 import docker.errors
 
@@ -26,13 +27,15 @@ from cube.model.storage.operations import Contents
 from cube.ports.volumes import AnonymousVolume
 
 ENTRIES_MAX = 500_000  # a volume with more counts as written
-# These come and go with a program, or remain after `rm -rf *`.
-_NO_DATA = re.compile(r"\..*|lost\+found|.*\.(pid|lock)", re.DOTALL)
+INSPECTED_MAX = 3  # for more volumes, one listing is cheaper
+# These come and go with a program, or are left by its crash.
+_NO_DATA = re.compile(r"lost\+found|core(\.\d+)?|.*\.(pid|lock)", re.DOTALL)
 
 
 def contents_by_name(client: Client, names: Collection[str]) -> dict[str, Contents]:
     """Return what each of the volumes holds, omitting those that cannot be examined."""
-    listed = {one["Name"]: one for one in client.volumes().get("Volumes") or ()}
+    volumes = client.volumes().get("Volumes") if len(names) > INSPECTED_MAX else None
+    listed = {one["Name"]: one for one in volumes or ()}
     found = {
         name: _contents(client, listed[name]) if name in listed else contents_of(client, name)
         for name in names
@@ -55,7 +58,7 @@ def _contents(client: Client, volume: Raw) -> Contents | None:
         return _ask_engine(client, volume["Name"])
     try:
         with os.scandir(volume["Mountpoint"]) as entries:
-            return Contents.FILLED if any(map(_is_data, entries)) else Contents.EMPTY
+            return contents_with(entry.name for entry in entries if _is_stored(entry))
     except FileNotFoundError:
         return Contents.ABSENT
     except OSError:
@@ -67,9 +70,18 @@ def _is_readable(mount_point: str) -> bool:
     return os.access(os.path.dirname(mount_point), os.R_OK | os.X_OK)
 
 
-def _is_data(entry: os.DirEntry[str]) -> bool:
-    is_stored = entry.is_symlink() or entry.is_file() or entry.is_dir()
-    return is_stored and not _NO_DATA.fullmatch(entry.name)
+def _is_stored(entry: os.DirEntry[str]) -> bool:
+    return entry.is_symlink() or entry.is_file() or entry.is_dir()
+
+
+def contents_with(names: Iterable[str]) -> Contents:
+    """Return what a volume holds, given the names of the files and directories at its top."""
+    contents = Contents.EMPTY
+    for name in itertools.filterfalse(_NO_DATA.fullmatch, names):
+        if not name.startswith("."):
+            return Contents.FILLED
+        contents = Contents.HIDDEN
+    return contents
 
 
 def _ask_engine(client: Client, name: str) -> Contents | None:
@@ -82,7 +94,9 @@ def _ask_engine(client: Client, name: str) -> Contents | None:
                 return None
             paths = (one["Destination"] for one in inspected["Mounts"] if one.get("Name") == name)
             if entry := read_entry(client, user["Id"], f"{next(paths)}/.", 0):
-                return Contents.EMPTY if entry.is_empty_directory else Contents.FILLED
+                stored = (posixpath.normpath(one.name) for one in entry.children if not one.isdev())
+                found = contents_with(path.partition("/")[0] for path in stored)
+                return found if entry.is_complete else Contents.FILLED
     return None
 
 

@@ -136,7 +136,7 @@ class _Volume:
         A task that is not root gets the volume itself, since the mount's owner may be an account on
         somebody's laptop.
         """
-        if self.copy.expected is Contents.FILLED:
+        if self.copy.expected > Contents.EMPTY:
             return
         with self._session() as session:
             root = read_entry(self.client, session.id, self.mount_point, 0)

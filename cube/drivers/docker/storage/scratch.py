@@ -32,7 +32,12 @@ class Entry(msgspec.Struct, frozen=True):
 
     header: tarfile.TarInfo
     data: bytes | None
-    is_empty_directory: bool = False
+    children: tuple[tarfile.TarInfo, ...] = ()  # a directory's first entries, at any depth
+    is_complete: bool = True  # False if a directory has more than `children`
+
+    @property
+    def is_empty_directory(self) -> bool:
+        return self.header.isdir() and self.is_complete and not self.children
 
 
 _NO_FILE = tarfile.TarInfo()
@@ -91,6 +96,11 @@ def _remove(client: Client, container_id: str) -> None:
         client.remove_container(container_id, force=True, v=True)
 
 
+def _following(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+    with contextlib.suppress(tarfile.ReadError):  # only the start of the archive was read
+        yield from iter(tar.next, None)
+
+
 def read_entry(client: Client, container_id: str, path: str, bytes_max: int) -> Entry | None:
     """Return the entry at `path` without following a final link, or None if it is missing."""
     try:
@@ -107,7 +117,8 @@ def read_entry(client: Client, container_id: str, path: str, bytes_max: int) -> 
         with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
             header = tar.next() or _NO_FILE
             if header.isdir():
-                return Entry(header, None, is_empty_directory=tar.next() is None)
+                is_complete = len(archive) <= bytes_max + TAR_OVERHEAD_BYTES
+                return Entry(header, None, tuple(_following(tar)), is_complete)
             is_readable = header.isreg() and header.size <= bytes_max
             file = tar.extractfile(header) if is_readable else None
             return Entry(header, None if file is None else file.read())

@@ -21,6 +21,7 @@ from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.operations import Contents
+from cube.model.volume_contents import VOLUME_MISSING
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
 
@@ -47,7 +48,7 @@ def check_copies(client: Client, launch: Launch) -> None:
         found = contents_of(client, copy.engine_name) if expected else None
         if found is not None and found < expected:
             raise DriverFailed(
-                "volume_missing",
+                VOLUME_MISSING,
                 f"the data of volume {name} should be in the Docker volume {copy.engine_name}, "
                 f"which {'is empty' if found else 'this node does not have'}; "
                 f"`cube why {launch.job}` says how to get it back",
