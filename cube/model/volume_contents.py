@@ -31,7 +31,6 @@ from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
 
-VOLUME_MISSING = "volume_missing"  # the reason of a start that was refused for lack of data
 EMPTY_RUN_MS = 90_000  # PostgreSQL runs on for up to a minute without its files
 KILLED_RUN_MS = 10_000  # a kill that comes sooner may be a part of the same accident
 _SIGNALLED = (137, 143)  # the exit codes for SIGKILL and SIGTERM

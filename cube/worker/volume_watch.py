@@ -13,6 +13,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.commands import RaiseLevel, TaskReport
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import MOUNTS_MAX, DriverName
@@ -20,7 +21,6 @@ from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.volume_contents import (
-    VOLUME_MISSING,
     Ending,
     after_seeing,
     may_have_emptied,

@@ -39,7 +39,7 @@ from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.refusals import IMAGE_ERRORS
+from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
@@ -135,6 +135,7 @@ class Watch:
             self._all_tasks = self._client.tasks(self._job)
             tasks = self._current(job, self._all_tasks)
             self._display.update(tasks, _outdated_task_ids(job, tasks))
+            self._check_volumes(tasks)
             if self._is_over(job, tasks):
                 self.summary = summary([task for task in tasks if not is_surplus(job, task)])
                 return job
@@ -337,6 +338,15 @@ class Watch:
             raise CommandError(
                 FAILED, what, describe_failures(rejected[-1:]), self._hint(rejected[-1:], "")
             )
+
+    def _check_volumes(self, tasks: Sequence[TaskView]) -> None:
+        """Raise CommandError if a volume's data is missing, since only a person can decide then."""
+        if not any(task.reason == VOLUME_MISSING for task in tasks):
+            return
+        for found in self._client.why(self._job).explanations:
+            if any(reason.code == VOLUME_MISSING for reason in found.reasons):
+                hint = "\n".join(found.suggestions)
+                raise CommandError(FAILED, f"{self._job} cannot start", found.summary, hint)
 
     def _report_failing(self, job: JobView, tasks: Sequence[TaskView], at: float) -> None:
         """Report, only once, that tasks are failing and Cube is retrying them."""

@@ -35,6 +35,8 @@ TRANSIENT = frozenset(
     }
 )
 
+VOLUME_MISSING = "volume_missing"
+
 # Errors that are caused by the image and would occur on every node.
 IMAGE_ERRORS = frozenset(
     {
@@ -91,6 +93,6 @@ SELF_EXPLANATORY = frozenset(
         "engine_down",
         "not_allowed",
         "init_missing",
-        "volume_missing",
+        VOLUME_MISSING,
     }
 )

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.missing_data import describe_missing, remedies
+from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.diagnostics.volume_standbys import describe_salvage, watched_set
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeData, VolumeOperation
@@ -58,7 +59,7 @@ def missing(view: GroupView) -> Iterator[Explanation]:
             describe_missing(state, data),
             reasons=[
                 Reason(
-                    "volume_missing", f"the Docker volume {data.engine_name} was deleted or emptied"
+                    VOLUME_MISSING, f"the Docker volume {data.engine_name} was deleted or emptied"
                 )
             ],
             hints=remedies(state, data),

@@ -35,9 +35,12 @@ FIRST, SECOND = {"table": b"first"}, {"table": b"second"}
 
 class CountingTransfer(FakeStandbyTransfer):
     fills = 0
+    is_cut_off = False
 
     async def fill(self, copy_id: str) -> RoundResult:
         self.fills += 1
+        if self.is_cut_off:
+            raise VolumeFailed(FailureCode.ENGINE)
         return await super().fill(copy_id)
 
 
@@ -189,6 +192,19 @@ async def test_deleted_good_copy_is_replaced_before_the_interval_is_over() -> No
     await asyncio.sleep(60)
     assert rounds.disk.volumes == {f"db.cube-{ID}-b": FIRST}
     assert rounds.good == FIRST
+
+
+@virtual
+async def test_deleted_copy_is_forgotten_while_rounds_fail() -> None:
+    rounds = Rounds()
+    await asyncio.sleep(5)
+    rounds.source.volumes["db"] = {}
+    await asyncio.sleep(60)
+    assert rounds.standby.failure is not None
+    rounds.transfer.is_cut_off = True
+    rounds.disk.volumes.clear()
+    await asyncio.sleep(60)
+    assert rounds.standby.copy is None
 
 
 @virtual

@@ -16,12 +16,12 @@ from cube.drivers.docker.labels import (
 )
 from cube.drivers.docker.storage.compose_volumes import compose_users
 from cube.drivers.docker.storage.contents import contents_of
+from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.operations import Contents
-from cube.model.volume_contents import VOLUME_MISSING
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
 
