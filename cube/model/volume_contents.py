@@ -53,12 +53,14 @@ def anonymous_volumes_of(state: ClusterState, task: Task) -> list[Volume]:
     by_slot = job and _anonymous_by_slot(state.volumes).get((job.volumes_id, task.group))
     if job is None or not by_slot or (group := job.group_of(task)) is None:
         return []
-    return [
-        record
-        for slot in (sorted(by_slot) if job.spec.is_everywhere(group) else [task.slot])
+    # An earlier job of this name may have left several slots' volumes on the node. The lowest wins.
+    by_target = {
+        record.target: record
+        for slot in (sorted(by_slot)[::-1] if job.spec.is_everywhere(group) else [task.slot])
         for record in anonymous_volumes(state, job, task.group, group, slot)
         if record.node_id == task.node_id
-    ]
+    }
+    return list(by_target.values())
 
 
 @once_per_change

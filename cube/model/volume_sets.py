@@ -12,7 +12,7 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.security.apps import App, NameKind, owners
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
-from cube.model.storage.volumes import Volume, volumes_of
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.volume_contents import mounted_by
 
@@ -272,9 +272,8 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
     }
     if job is None or not (backed_up or storage.standbys):
         return False
-    index, group = _set_index(state.volumes, state.jobs), job.group_of(task)
-    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot)]
-    uses += () if group is None else volumes_of(group)
+    index = _set_index(state.volumes, state.jobs)
+    uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot), *mounted_by(state, task)]
     sets = {found.names[0]: found for use in uses if (found := index.by_use(task.node_id).get(use))}
     return any(
         name in backed_up or storage.standby_of(task.node_id, name)

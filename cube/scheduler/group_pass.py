@@ -15,7 +15,7 @@ from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_contents import anonymous_volumes_of
+from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
 from cube.scheduler import cron, dependencies, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
@@ -299,6 +299,11 @@ class GroupPass:
         self._waiting.setdefault((cause, past.until_ms), []).append(number)
         self.draft.wake(past.until_ms)
 
+    def _keeps_data(self, number: int) -> bool:
+        """Return True if the slot's next task mounts an anonymous volume."""
+        state, job = self.draft.state, self.draft.job
+        return bool(anonymous_volumes(state, job, self.name, self.group, number))
+
     def _is_rechecked(self, task: Task) -> bool:
         if not self.phase.is_open:
             return False
@@ -373,6 +378,7 @@ class GroupPass:
             draft.state.nodes,
             draft.now_ms,
             version,
+            is_pinned=self._keeps_data(number),
         )
         if past.verdict is Next.DONE:
             return
@@ -428,7 +434,11 @@ class GroupPass:
     def _step(self, is_waiting: bool) -> None:
         draft, backlog = self.draft, self._backlog
         waiting = (*backlog.outdated, *backlog.drained, *backlog.misplaced)
-        backlog.stateful = {task.id for task in waiting if anonymous_volumes_of(draft.state, task)}
+        backlog.stateful = {
+            task.id
+            for task in waiting
+            if anonymous_volumes_of(draft.state, task) or self._keeps_data(task.slot)
+        }
         steps = rollout.next_steps(
             draft.job,
             self.name,

@@ -14,7 +14,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
-from cube.model.storage.volumes import written_by
+from cube.model.storage.volumes import retired_id, written_by
 from cube.model.task import Task
 from cube.scheduler import singleton
 from cube.scheduler.placement.preempt import HELD_UNTIL_MS
@@ -62,6 +62,32 @@ class Writers:
         A stopping task blocks the request if it still writes to storage that the requested tasks
         need.
         """
+        declared, anonymous = self._of_declared(request), self._of_namesakes(request)
+        return anonymous | declared if anonymous else declared
+
+    def _of_namesakes(self, request: PlacementRequest) -> dict[NodeId, Writer]:
+        """Find the tasks of removed jobs of the same name that still use an anonymous volume."""
+        state, job = self._state, request.job
+        if not (removed := state.removed.get(job.name)) or job.volumes_id not in state.volumes:
+            return {}
+        ids = [id_ for id_ in (job.volumes_id, retired_id(job.name)) if id_ in state.volumes]
+        needed = {
+            (record.node_id, record.group): record.name
+            for id_ in ids
+            for record in sorted(state.volumes[id_].values(), key=lambda one: one.key)
+            if record.target
+            and (record.group == request.group or record.name in written_by(request.spec))
+        }
+        return {
+            task.node_id: Writer(task, needed[task.node_id, task.group])
+            for job_id in (removed if needed else ())
+            for task in state.tasks_of_job(job_id)
+            if task.ending
+            and (task.node_id, task.group) in needed
+            and singleton.may_run(state, task, self._now_ms, self._silent_ms)
+        }
+
+    def _of_declared(self, request: PlacementRequest) -> dict[NodeId, Writer]:
         sources = written_by(request.spec) if self._state.ending else ()
         if not any([self._writers_of(source) for source in sources]):
             return {}

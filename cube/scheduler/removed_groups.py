@@ -18,6 +18,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import shared_by, volumes_of, written_by
 from cube.model.task import Task
+from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of, mounted_by
 from cube.scheduler import filters, rollout
 from cube.scheduler.ports import binds_published_port
 from cube.scheduler.slots import reap_unwanted_slot, slots_of
@@ -93,7 +94,7 @@ def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
         return may_stay
     for name, progress in draft.progress.items():
         new, before = draft.job.spec.groups[name], spec.groups.get(name)
-        if _excludes(old, new, before):
+        if _excludes(old, new, before) or any(_hands_over(draft, one, name, new) for one in tasks):
             return 0
         if _shares_port(tasks, old, new) and not (
             before is not None and _shares_port(tasks, old, before)
@@ -115,6 +116,15 @@ def _excludes(old: GroupSpec, new: GroupSpec, before: GroupSpec | None) -> bool:
     return bool(
         _exclusive_storage(old)
         & _exclusive_storage(new) - (set() if before is None else _exclusive_storage(before))
+    )
+
+
+def _hands_over(draft: WorkDraft, task: Task, name: str, new: GroupSpec) -> bool:
+    """Return True if the task or the group mounts the other's anonymous volume by its name."""
+    state = draft.state
+    wanted = anonymous_volumes(state, draft.job, name, new, task.slot)
+    return any(one.name in mounted_by(state, task) for one in wanted) or any(
+        one.name in written_by(new) for one in anonymous_volumes_of(state, task)
     )
 
 
@@ -215,7 +225,7 @@ def _defer_blocked_requests(draft: WorkDraft) -> None:
     requests = []
     for request in draft.requests if ending else ():
         other = next(
-            (task for task in ending if _blocks_request(job, task, request, to_stop)), None
+            (task for task in ending if _blocks_request(draft, task, request, to_stop)), None
         )
         if other is None:
             requests.append(request)
@@ -229,8 +239,9 @@ def _defer_blocked_requests(draft: WorkDraft) -> None:
 
 
 def _blocks_request(
-    job: Job, task: Task, request: PlacementRequest, to_stop: Container[TaskId]
+    draft: WorkDraft, task: Task, request: PlacementRequest, to_stop: Container[TaskId]
 ) -> bool:
+    job = draft.job
     spec = job.spec_of(task.version)
     if spec is None or task.group == request.group or task.group not in spec.groups:
         return False
@@ -238,6 +249,8 @@ def _blocks_request(
     is_ending = task.id in to_stop or not task.live
     had = () if before is None else written_by(before)
     if is_ending and set(written_by(old)).intersection(written_by(request.spec)).difference(had):
+        return True
+    if _hands_over(draft, task, request.group, request.spec):
         return True
     if task.group in job.spec.groups:
         return False

@@ -123,11 +123,13 @@ def slot_history(
     nodes: Mapping[NodeId, Node],
     now_ms: int,
     version: int = 0,
+    *,
+    is_pinned: bool = False,
 ) -> SlotHistory:
     """Decide whether and when to place a task of `version`, given the slot's finished tasks.
 
     The tasks must be sorted oldest first. Version 0 means the newest. `group` is the group's spec
-    in that version.
+    in that version. `is_pinned` means that an anonymous volume ties the slot to one node.
     """
     if not ended:
         return _FRESH
@@ -152,7 +154,9 @@ def slot_history(
         case TaskState.FAILED if last.desired is Desired.RUN:
             return _after_failure(group, last, now_ms)
         case TaskState.REJECTED:
-            rejections = _count_final_rejections(job, group, ended, nodes, now_ms)
+            rejections = _count_final_rejections(
+                job, group, ended, {} if is_pinned else nodes, now_ms
+            )
             if rejections:
                 return _after_final_rejection(group, last, rejections, now_ms)
             return _after_rejection(ended, last, now_ms)

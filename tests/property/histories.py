@@ -46,6 +46,7 @@ from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
+from cube.model.task import Task
 from cube.model.volume_sets import sets_on
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
@@ -465,6 +466,18 @@ def likely_operation(draw: Draw, state: ClusterState) -> c.Body | None:
     if not sets:
         return None
     found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(v.OperationKind))
+    earlier = [one for one in state.storage.set_aside if one.name in found.names]
+    if kind is v.OperationKind.UNDO and earlier:
+        copy = draw(st.sampled_from(earlier))
+        together = state.storage.set_aside_with(copy.node_id, copy.engine_name)
+        return v.StartVolumeOperation(
+            id=f"operation{state.index}",
+            kind=kind,
+            names=tuple(name for name in found.names if name in together),
+            source=found.node_id,
+            target=copy.node_id,
+            set_aside=copy.engine_name,
+        )
     return v.StartVolumeOperation(
         id=f"operation{state.index}",
         kind=kind,
@@ -650,7 +663,10 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
     jobs = sorted(state.jobs.values(), key=lambda job: job.id)
     tasks = sorted(state.tasks.values(), key=lambda task: task.id)
     kinds = ["place", "place", "report", "report", "down", "stop", "reap", "run", "run", "secret"]
-    kind = draw(st.sampled_from([*kinds, "image", "volume", "volume", "standby", "standby"]))
+    kinds += ["image", "volume", "volume", "standby", "standby", "contents", "contents"]
+    kind = draw(st.sampled_from(kinds))
+    if kind == "contents" and tasks:
+        return likely_contents(draw, state, draw(st.sampled_from(tasks)))
     if kind in ("volume", "standby"):
         return (likely_operation if kind == "volume" else likely_standby)(draw, state)
     if kind == "image":
@@ -692,6 +708,18 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
         planned = c.PlannedStop(draw(st.sampled_from(tasks)).id, "scale_down")
         return c.ApplyPlan(1, "stop", stops=(planned,))
     return None
+
+
+def likely_contents(draw: Draw, state: ClusterState, task: Task) -> c.Body:
+    """Draw a report that the task has written to anonymous volumes, or of what its node holds."""
+    written = st.builds(WrittenVolume, st.just(task.id), TARGETS, ANONYMOUS)
+    seen = tuple(
+        SeenVolume(name, state.storage.data_of(task.node_id, name).engine_name, contents)
+        for found in sets_on(state, task.node_id)
+        for name in found.names
+        if (contents := draw(st.none() | st.sampled_from(v.Contents))) is not None
+    )
+    return ReportVolumes(task.node_id, tuple(draw(st.lists(written, max_size=3))), seen)
 
 
 def likely_run(draw: st.DrawFn, state: ClusterState) -> c.Body | None:

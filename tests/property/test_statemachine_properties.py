@@ -9,11 +9,13 @@ from pathlib import Path
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding import codec
 from cube.model.ids import CommandId
+from cube.model.levels import OLDEST_LEVEL, SINCE, features_used, usable
 from cube.model.lifecycle import may_move
 from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.apply import apply
@@ -110,6 +112,22 @@ def test_commands_round_trip_through_the_codec(entries: list[c.Entry]) -> None:
         assert codec.decode_command(data) == entry.command
 
 
+@settings(max_examples=examples(100), deadline=None)
+@given(histories())
+def test_state_uses_nothing_newer_than_the_level_of_its_cluster(entries: list[c.Entry]) -> None:
+    state = ClusterState()
+    for entry in entries:
+        body = usable(state, entry.command.body)
+        if isinstance(body, c.InitCluster):
+            body = replace(body, level=OLDEST_LEVEL)
+        if isinstance(body, str | c.RaiseLevel):
+            body = c.Noop()
+        state = apply(state, replace(entry, command=replace(entry.command, body=body))).state
+        records = [one for of_job in state.volumes.values() for one in of_job.values()]
+        parts = [state, *state.nodes.values(), *state.jobs.values(), *records]
+        assert list(features_used(parts, SINCE)) == []
+
+
 def test_reusing_an_idempotency_key_with_a_different_body_is_rejected() -> None:
     state = run([c.Entry(1, 1, 1, c.Command(CommandId("k"), c.Noop(), "", "digest-1"))])
     step = apply(state, c.Entry(2, 1, 2, c.Command(CommandId("k"), c.Noop(), "", "digest-2")))
@@ -120,6 +138,7 @@ def test_reusing_an_idempotency_key_with_a_different_body_is_rejected() -> None:
 DIGEST_PROGRAM = """
 from tests.support.builders import Machine, job, group, facts
 from cube.model import commands as c
+from cube.model.levels import OLDEST_LEVEL, SINCE, features_used, usable
 from cube.model.lifecycle import NodeStatus
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import digest

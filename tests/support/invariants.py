@@ -20,6 +20,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX
 from cube.model.security.rotation import RotationPhase, sealed_with
 from cube.model.security.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
+from cube.model.storage.operations import ADOPTED
 from cube.model.storage.stored_values import STORE_BYTES_MAX, StoredKind
 from cube.model.storage.volumes import records_of, written_by
 from cube.model.tally import tally_of
@@ -38,6 +39,7 @@ def violations(state: ClusterState) -> list[str]:
         *_runs(state),
         *_nodes(state),
         *_volumes(state),
+        *_anonymous_volumes(state),
         *_standbys(state),
         *_outcomes(state),
         *_trust(state),
@@ -376,6 +378,23 @@ def _volumes(state: ClusterState) -> list[str]:
             home = state.volume(job.volumes_id, *record)
             if home is None or home.node_id != task.node_id:
                 problems.append(f"task {task.id} is not where its volume {record[2]} is")
+    return problems
+
+
+def _anonymous_volumes(state: ClusterState) -> list[str]:
+    storage = state.storage
+    adopted = Counter(
+        (one.node_id, one.engine_name)
+        for one in storage.copies()
+        if one.copy_id.startswith(ADOPTED)
+    )
+    problems = [f"Docker volume {name} has {n} roles" for (_, name), n in adopted.items() if n > 1]
+    records = [one for of_job in state.volumes.values() for one in of_job.values() if one.target]
+    active = [one for one in records if not one.is_retired]
+    if len({(one.job_id, one.group, one.slot, one.target) for one in active}) < len(active):
+        problems.append("a slot has two anonymous volumes at one path")
+    if len({(one.node_id, one.name) for one in active}) < len(active):
+        problems.append("two slots have the same anonymous volume")
     return problems
 
 

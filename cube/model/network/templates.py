@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 
-from cube.model.job import DriverName, GroupSpec
+from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.task import Task
 
 HOSTNAME_CHARS_MAX = 64  # the kernel's HOST_NAME_MAX
@@ -30,17 +30,20 @@ def expand(text: str, task: Task, node_name: str) -> str:
     return PLACEHOLDER.sub(lambda found: values[found[1]] if found[1] else task.job, text)
 
 
-def hostname_of(task: Task, group: GroupSpec, node_name: str) -> str:
+def hostname_of(task: Task, group: GroupSpec, node_name: str, job_type: JobType) -> str:
     """Return the task's host name, or "" if the engine chooses it."""
     if not group.docker.hostname:
-        return _slot_hostname(task, group)
+        # The data of a group that runs on every node stays with the node, whose slot can change.
+        is_everywhere = group.everywhere or job_type is JobType.SYSTEM
+        owner = f"{task.job}.{task.group}@{node_name}" if is_everywhere else task.name
+        return _default_hostname(task, group, owner)
     if not group.templates:
         return group.docker.hostname
     return expand(group.docker.hostname, task, node_name)[:HOSTNAME_CHARS_MAX]
 
 
-def _slot_hostname(task: Task, group: GroupSpec) -> str:
-    """Return a name that all tasks of the slot share, because RabbitMQ finds its data by it.
+def _default_hostname(task: Task, group: GroupSpec, owner: str) -> str:
+    """Return a name that all tasks of `owner` share, because RabbitMQ finds its data by it.
 
     It looks like Docker's default, and so cannot collide with the name of a service.
     """
@@ -50,4 +53,4 @@ def _slot_hostname(task: Task, group: GroupSpec) -> str:
     needs_id = any(mount.source.endswith("/docker.sock") for mount in group.mounts)
     if task.one_off or task.driver != DriverName.DOCKER or is_shared or needs_id:
         return ""
-    return hashlib.blake2b(task.name.encode(), digest_size=6).hexdigest()
+    return hashlib.blake2b(owner.encode(), digest_size=6).hexdigest()

@@ -43,7 +43,9 @@ def anonymous_target(spec: JobSpec, group: str, volume: str) -> str:
     Release 0.3.0 turned a compose file's anonymous volumes into mounts with such names.
     """
     found = spec.groups.get(group)
-    for path in () if found is None else found.docker.volumes:
+    if found is None or any(mount.source == volume for mount in found.mounts):
+        return ""
+    for path in found.docker.volumes:
         if is_same_name(volume, f"{spec.name}_{group}{path}"):
             return clean_path(path)
     return ""
@@ -57,16 +59,28 @@ def is_same_name(one: str, other: str) -> bool:
 def abandoned_data(
     old: JobSpec, spec: JobSpec, volumes: Iterable[tuple[str, str, str]]
 ) -> list[str]:
-    """Describe the anonymous volumes that `old` mounts and `spec` does not.
+    """Describe the anonymous volumes that `old` mounts and `spec` drops or partly hides.
 
     `volumes` holds the group, the path and the name of each.
     """
-    return [
-        f"{name} keeps {target} in volume {volume}, and would start without that data; "
-        f"to keep it, mount the volume of that name there"
-        for name, target, volume in sorted(volumes)
-        if (group := spec.groups.get(name)) is not None
-        and keeps_volume_at(old.groups.get(name, group), target)
-        and not keeps_volume_at(group, target)
-        and all(mount.source != volume for mount in group.mounts)
-    ]
+    found = []
+    for name, target, volume in sorted(volumes):
+        before, group = old.groups.get(name), spec.groups.get(name)
+        if before is None or group is None or not keeps_volume_at(before, target):
+            continue
+        keeps = f"{name} keeps {target} in volume {volume}"
+        if keeps_volume_at(group, target):
+            added = _storage_paths(group) - _storage_paths(before)
+            found += [
+                f"{keeps}, and a new mount would hide its files in {path}"
+                for path in sorted(added)
+                if path.startswith(f"{target}/")
+            ]
+        elif all(mount.source != volume for mount in group.mounts):
+            hint = "" if group.disposable else "; to keep it, mount the volume of that name there"
+            found.append(f"{keeps}, and would start without that data{hint}")
+    return found
+
+
+def _storage_paths(group: GroupSpec) -> set[str]:
+    return {clean_path(mount.target) for mount in group.mounts if mount.is_sticky}

@@ -170,7 +170,10 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 if plain_path(m.target) == plain_path(before.target) and not m.copy_to
             ]
             after = same_target[0] if same_target else None
-            if after is None and anonymous_target(new, name, before.source):
+            if (
+                anonymous_target(new, name, before.source) == plain_path(before.target)
+                and not after
+            ):
                 continue
             if _loses_data(before, after, mounts):
                 changes.append(

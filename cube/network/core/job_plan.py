@@ -271,7 +271,7 @@ class _JobPartBuilder:
         """Return what `hostname` and `hostname -f` print in the task's container."""
         spec = self._job.spec_of(task.version)
         group = group if spec is None else spec.groups.get(task.group, group)
-        hosts = [hostname_of(task, group, place.name)]
+        hosts = [hostname_of(task, group, place.name, self._job.spec.type)]
         if not group.docker.hostname:  # an older release may have created the container
             hosts.append(task.handle[:SHORT_ID_CHARS])
         domain = group.docker.domainname

@@ -24,6 +24,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType, PlacementPolicy
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
+from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.task import Task
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, satisfies
@@ -308,7 +309,10 @@ def _is_movable(job: Job, spec: GroupSpec, state: ClusterState) -> bool:
     policy = score.policy_of(spec, state.settings.policy)
     spreads = policy in (PlacementPolicy.EPVM, PlacementPolicy.SPREAD)
     records = state.volumes[job.id].values() if job.id in state.volumes else ()
-    keeps_data = any(one.target and job.spec.groups.get(one.group) is spec for one in records)
+    keeps_data = any(
+        one.target and job.spec.groups.get(one.group) is spec and keeps_volume_at(spec, one.target)
+        for one in records
+    )
     return spreads and spec.count > 0 and not forbids_overlap(job, spec) and not keeps_data
 
 

@@ -108,7 +108,7 @@ def _new_version(
         or network.refusal(draft, spec)
         or sites.refusal(draft, spec)
         or standby_options.job_refusal(draft, job, spec)
-        or moved_volumes(job, spec, deployments.last_stable(job))
+        or moved_volumes(draft, job, spec, deployments.last_stable(job))
     )
     if refusal is not None:
         return refusal

@@ -117,19 +117,28 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
     if job.spec.is_everywhere(group):  # its slots change nodes, so number the nodes instead
         slots = {one.node_id: one.slot for one in records}
         slot = slots.get(task.node_id, max(slots.values(), default=-1) + 1)
-    kept = [one for one in records if one.slot == slot and one.target]
-    in_slot = [one for one in draft.tasks_of_group(job.id, task.group) if one.slot == task.slot]
-    others = [other for other in in_slot if other.id != task.id and not other.ended]
+    kept = [
+        one
+        for one in records
+        if one.slot == slot and one.target and keeps_volume_at(group, one.target)
+    ]
+    peers = [one for one in draft.tasks_of_group(job.id, task.group) if one.slot == task.slot]
+    others = [other for other in peers if other.id != task.id and not other.ended]
     is_younger = any(other.fence < task.fence for other in others)
     if is_younger and task.live:
         return  # the task that it replaces may still write; the node reports again after its end
     record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
-    rivals = [one for one in kept if one.target == written.target or one.node_id != task.node_id]
-    was_replaced = task.state is TaskState.LOST and task.desired is not Desired.RUN
-    was_replaced |= task.released and any(other.fence > task.fence for other in in_slot)
-    if rivals or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:
-        name = next((one.name for one in rivals if one.target == written.target), record.name)
+    same_path = [one for one in kept if one.target == written.target]
+    is_elsewhere = any(one.node_id != task.node_id for one in kept) or volumes.is_on_other_node(
+        draft, job, volumes.sticky(job, task.group, group, task.slot), task.node_id
+    )
+    is_past = task.state is TaskState.LOST or task.released
+    was_replaced = is_past and any(one.fence > task.fence for one in peers)
+    if same_path or is_elsewhere or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:
+        name = same_path[0].name if same_path else record.name
         _set_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
+        if task.live:  # its later writes would be set aside too; its successor gets the slot's data
+            set_desired(draft, task, Desired.STOP, StopReason.VOLUME_MOVED)
     elif len(kept) < MOUNTS_MAX:
         _put(draft, msgspec.structs.replace(record, job_id=job.id), written.engine_name)
         for other in others:  # it was started without this data
@@ -137,8 +146,13 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
         draft.put_job(job, "volume_kept")
 
 
-# The slot's other volumes have been replaced, so what such a task wrote no longer matches them.
-_LEFT_BEHIND = (StopReason.VOLUME_MOVED, StopReason.VOLUME_RESTORED, StopReason.VOLUME_FAILED_OVER)
+# The slot has carried on with other data, which what such a task wrote no longer matches.
+_LEFT_BEHIND = (
+    StopReason.REPLACED,
+    StopReason.VOLUME_MOVED,
+    StopReason.VOLUME_RESTORED,
+    StopReason.VOLUME_FAILED_OVER,
+)
 
 
 def _is_valid(volume: WrittenVolume | AdoptVolume) -> bool:
@@ -204,7 +218,8 @@ def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
     engine_name, name, state = body.engine_name, body.name or body.engine_name, draft.base
     if state.storage.is_adopted(engine_name, body.node_id):
         return Done(changed=False)
-    if is_copy_name(name) or body.slot < 0 or (body.target and not _is_valid(body)):
+    has_place = bool(body.job and body.group) and body.slot >= 0 and _is_valid(body)
+    if is_copy_name(name) or (body.target and not has_place):
         return Rejected(RejectReason.INVALID, f"volume {name} cannot be adopted")
     if body.target:
         record = _new_record(draft, body.node_id, body.job, body.group, body.slot, body)

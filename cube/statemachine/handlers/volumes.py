@@ -149,7 +149,8 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
     """Give each slot the anonymous volumes that it had before, under this job or its namesake."""
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
     taken = {(record.group, record.slot, record.target) for record in own}
-    for record in (*own, *retired):
+    # If two volumes claim one place, the newer one was taken over from Docker Compose on request.
+    for record in (*own, *sorted(retired, key=lambda one: -one.created_at_ms)):
         target = record.target or anonymous_target(job.spec, record.group, record.name)
         place = record.group, record.slot, target
         inherited = msgspec.structs.replace(record, job_id=job.id, target=target)
@@ -161,8 +162,10 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
 
 def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) -> None:
     if draft.volume(job.id, group, slot, volume.name) is None:
-        copy = msgspec.structs.replace(volume, job_id=job.id, group=group, slot=slot, target="")
-        draft.put_volume(copy)
+        target = volume.target if group == volume.group else ""
+        draft.put_volume(
+            msgspec.structs.replace(volume, job_id=job.id, group=group, slot=slot, target=target)
+        )
 
 
 def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
@@ -279,7 +282,7 @@ def _is_recorded(draft: Draft, node_id: NodeId, name: str) -> bool:
     return any((one.node_id, one.name) == (node_id, name) for one in _every_record(draft))
 
 
-def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
+def moved_volumes(draft: Draft, job: Job, spec: JobSpec, stable: int) -> Rejected | None:
     """Reject a spec that switches between `count` and `everywhere` for a group that has a volume.
 
     With `count`, a volume is on the node recorded for its slot. With `everywhere`, each node has
@@ -292,6 +295,11 @@ def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
             if before is None or before.everywhere == group.everywhere:
                 continue
             common = [volume for volume in volumes_of(group) if volume in volumes_of(before)]
+            common += [
+                record.name
+                for record in draft.volumes_under(job.id)
+                if record.group == name and _mounts_anonymous(spec, record)
+            ]
             if common:
                 return Rejected(
                     RejectReason.REFUSED,

@@ -246,6 +246,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         digest=("" if is_substitute else local.digest) or local.prepared or "",
         partner=local.partner,
         copies=local.copies,
+        job_type=local.job_type,
     )
     if isinstance(launch, LaunchRefused):
         finish(local, TaskState.FAILED, launch.code, launch.message)

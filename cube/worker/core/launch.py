@@ -9,7 +9,15 @@ import msgspec
 
 from cube.jobfile.stored import DIRECTORY, VARIABLE
 from cube.model.ids import ClusterId, NodeId
-from cube.model.job import DockerOptions, DriverName, GroupSpec, MountSpec, MountType, SecretRef
+from cube.model.job import (
+    DockerOptions,
+    DriverName,
+    GroupSpec,
+    JobType,
+    MountSpec,
+    MountType,
+    SecretRef,
+)
 from cube.model.launch import (
     Launch,
     LaunchCopy,
@@ -54,6 +62,7 @@ def build_launch(
     digest: str = "",
     partner: str = "",
     copies: Mapping[str, LaunchCopy] = MappingProxyType({}),
+    job_type: JobType = JobType.SERVICE,
 ) -> Launch | LaunchRefused:
     """Return the launch spec for this attempt of the task, without the values of secrets.
 
@@ -108,7 +117,7 @@ def build_launch(
         partner=partner,
         mounts=_mounts(group, copies),
         volume_copies=dict(copies),
-        docker=_docker(group, hostname_of(task, group, node.name)),
+        docker=_docker(group, hostname_of(task, group, node.name, job_type)),
         ulimits=group.ulimits,
         disk_bytes=group.resources.disk_bytes,
     )
