@@ -47,6 +47,8 @@ CONTROL_SIGNAL_TO_EXIT_NS_MAX = 20 * 10**9
 ENGINE_EVENTS_KEPT = 256
 PROBE_S = 2.0
 EXIT_EVENT_WAIT_S = 1.0  # an inspection may show an exit milliseconds before its event arrives
+OOM_EVENT_WAIT_S = 0.5
+EXIT_KILLED = 128 + signal.SIGKILL
 
 
 class End(msgspec.Struct):
@@ -200,7 +202,20 @@ class ExitTracker:
         if seen.state is not RunState.EXITED:
             return seen
         cause = NO_LEADER if self._stopped_by_guard(seen) else await self._exit_cause(seen)
+        if not cause and await self._has_unflagged_oom(seen):
+            seen = msgspec.structs.replace(seen, oom_killed=True, reason="oom_killed")
         return msgspec.structs.replace(seen, interrupted=cause)
+
+    async def _has_unflagged_oom(self, seen: Observation) -> bool:
+        """Return True if the kernel killed the attempt although the engine's flag says otherwise.
+
+        The engine hears of the kill and the exit separately, and sets the flag only in that order.
+        """
+        end = self._record_for(seen.task_id, seen.attempt)
+        if seen.exit_code != EXIT_KILLED or seen.oom_killed or end.sent or end.by_others is None:
+            return False
+        await self._wait_for_event(lambda: end.ooms > 0, OOM_EVENT_WAIT_S)
+        return end.ooms > 0
 
     async def _exit_cause(self, observation: Observation) -> str:
         """Return the external cause of an exit, or "" if the task or this agent caused the exit.
@@ -210,7 +225,7 @@ class ExitTracker:
         end = self._record_for(observation.task_id, observation.attempt)
         since_ms = self._listens_since_ms
         if since_ms is not None and observation.finished_at_ms >= since_ms:
-            await self._wait_for_exit_event(end)
+            await self._wait_for_event(lambda: end.by_others is not None, EXIT_EVENT_WAIT_S)
         if end.by_others is None:
             cause = exit_cause_from_history(
                 await self._history_since(observation), observation, end.sent
@@ -228,11 +243,11 @@ class ExitTracker:
             return OUTSIDE
         return ENGINE
 
-    async def _wait_for_exit_event(self, end: End) -> None:
-        """Wait briefly for the attempt's exit event."""
+    async def _wait_for_event(self, has_arrived: Callable[[], bool], timeout_s: float) -> None:
+        """Wait briefly for a container's exit event, or for one that follows it."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(EXIT_EVENT_WAIT_S):
-                while end.by_others is None:
+            async with asyncio.timeout(timeout_s):
+                while not has_arrived():
                     await self._exited.wait()
 
     async def _history_since(self, observation: Observation) -> EventHistory:

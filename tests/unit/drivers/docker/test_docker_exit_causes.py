@@ -175,6 +175,25 @@ async def test_inspection_of_exited_container_waits_for_the_exit_event(
     assert not engine.client.asked
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "is_oom"),
+    [((), ("oom",), True), (("oom",), (), True), ((), (), False), (("kill",), ("oom",), False)],
+)
+async def test_oom_kill_is_reported_even_if_the_engine_hears_of_it_after_the_exit(
+    before: tuple[str, ...], after: tuple[str, ...], is_oom: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(docker_ends, "_still_listens", lambda _: None)
+    engine: Any = Engine()
+    ends = ExitTracker(lambda: engine, lambda: START_S * 1000)
+    ends.on_connect()
+    deliver_events(ends, *(event(one, 9, 9) for one in before), event("die", 10, code="137"))
+    killed = msgspec.structs.replace(EXITED, exit_code=137)
+    pending = asyncio.create_task(ends.with_exit_cause(killed))
+    await asyncio.sleep(0)
+    deliver_events(ends, *(event(one, 10.01) for one in after))
+    assert (await pending).oom_killed == is_oom
+
+
 async def test_exit_event_received_just_before_engine_outage_is_remembered() -> None:
     """Otherwise the task would appear to be running for as long as the engine is down."""
     engine: Any = Engine()
