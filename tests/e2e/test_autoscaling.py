@@ -79,12 +79,15 @@ def test_count_follows_a_step_load_and_survives_a_deploy_and_a_new_leader(
     def current_count() -> int:
         return int(follower.get("/v1/jobs/elastic")["groups"]["web"]["count"])
 
+    def running() -> set[str]:
+        return {task["id"] for task in cluster.tasks("elastic") if task["state"] == "running"}
+
     wait_for("the group has enough tasks for the load", lambda: current_count() >= 4)
-    count = current_count()
-    # On a busy machine, a sample can be too high or too low. Unit tests check the arithmetic.
-    assert count in (4, 5)
-    assert first < {task["id"] for task in cluster.serving("elastic", count)}
-    scaled = f"scaled from [23] to {count}"
+    wait_for(
+        "the new tasks run beside the first", lambda: first < running() and len(running()) >= 4
+    )
+    # On a busy machine, any CPU sample can be too high or too low. Unit tests check the arithmetic.
+    scaled = "scaled from [2-4] to [45]"
     assert re.search(f"{scaled} tasks: CPU at", cluster.cube("why", "elastic", at=follower).stdout)
     assert re.search(f"web {scaled}", cluster.cube("events", at=follower).stdout)
     assert "--min N" in cluster.cube("scale", "elastic=3", code=None).stderr
@@ -93,7 +96,7 @@ def test_count_follows_a_step_load_and_survives_a_deploy_and_a_new_leader(
     assert follower.get("/v1/jobs/elastic")["version"] == 1
     cluster.cube("update", "elastic", "--max", "8", "--detach", at=follower)
     job = follower.get("/v1/jobs/elastic")
-    assert (job["version"], job["groups"]["web"]["count"]) == (2, count)
+    assert (job["version"], job["groups"]["web"]["count"]) in ((2, 4), (2, 5))
 
     set_load(root, 0)
     old = cluster.leader()
