@@ -121,7 +121,8 @@ class FileContract:
         _ = await rig.driver.start(second)
         _ = await ended(rig, task_id, 2)
         assert text(await read(rig, task_id, ("stdout",))) == "oldnew"
-        assert [path.name for path in attempt_directories(rig, task_id)] == ["2"]
+        [directory] = attempt_directories(rig, task_id)
+        assert [path.read_bytes() for path in directory.glob("*/*")] == [b"new"]
         await rig.driver.remove(task_id, keep_logs=False)
 
     async def test_recovery_removes_secret_files_that_belong_to_no_task(self, rig: FileRig) -> None:

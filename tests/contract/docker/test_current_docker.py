@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.contract.data_cases import DataContract
 from tests.contract.driver_cases import DriverContract
 from tests.contract.file_cases import FileContract
 from tests.contract.private_engine import current_docker, has_containerd_store, private_engine
@@ -26,4 +27,8 @@ class TestCurrentDockerDriver(DriverContract, SessionContract):
 
 
 class TestCurrentDockerFiles(FileContract):
+    pass
+
+
+class TestCurrentDockerData(DataContract):
     pass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+import msgspec
 import pytest
 
 from cube.model.launch import RunState
@@ -49,7 +50,8 @@ async def test_driver_stops_an_old_container_that_a_user_restarts(
     launch = rig.launch(new_task_id())
     await run(rig, launch)
     await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-    second = await run(rig, rig.launch(launch.task_id, 2))
+    changed = msgspec.structs.replace(launch, attempt=2, env={"NEEDS": "a new container"})
+    second = await run(rig, changed)
     old_container = f"cube-logs-{launch.task_id}-1"
     caplog.set_level(logging.WARNING)
 
