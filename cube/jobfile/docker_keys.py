@@ -148,7 +148,7 @@ DOCKER = Section(
         "hostname",
         type=Text(_TEMPLATE, _TEMPLATE_ACCEPTED),
         nullable=True,
-        help="The container's host name. Defaults to its id.",
+        help="The container's host name. The default is the same for every task of a slot.",
         example='"web"',
     ),
     Key(

@@ -73,6 +73,9 @@ FEATURES = {
     ),
     "systemd": "tests/faults/test_systemd.py",
     "parity with Docker Compose": "tests/faults/test_compose_differential.py",
+    "keeping data": (
+        "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_adopts_the_volume_of_a_running_task"
+    ),
     "standbys and failover": "tests/faults/test_volume_failovers.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (

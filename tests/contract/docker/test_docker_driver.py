@@ -422,7 +422,7 @@ async def test_only_container_of_most_recent_previous_attempt_is_kept_for_its_lo
     rig: DockerRig,
 ) -> None:
     task_id = new_task_id()
-    for attempt in (1, 2, 3):
+    for attempt in (1, 2, 3):  # each has other variables, and so needs a container of its own
         await run(rig, rig.prints(rig.launch(task_id, attempt), f"{attempt} a\n{attempt} b\n"))
         await ended(rig, task_id, attempt)
     names = sorted(container["Names"][0] for container in rig.containers(task_id))

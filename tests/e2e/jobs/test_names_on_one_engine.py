@@ -52,12 +52,12 @@ def test_compose_services_reach_each_other_by_name(
     web, db = task_of(cluster, "names", "web"), task_of(cluster, "names", "db")
     assert web["health"] == "healthy"
 
-    # The replacement db is reachable by name, and web is not restarted.
+    # The restarted db is reachable by name, and web is not restarted.
     engine.kill(db["handle"])
 
     def replaced() -> bool:
         found = [task for task in cluster.tasks("names") if task["group"] == "db"]
-        return any(task["state"] == "running" and task["handle"] != db["handle"] for task in found)
+        return any(task["state"] == "running" and task["attempt"] > db["attempt"] for task in found)
 
     wait_for("db runs again", replaced)
     probe = ("exec", "names.web.0", "--", "sh", "-c", "nc -w 2 db 8080 </dev/null")

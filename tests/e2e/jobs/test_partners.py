@@ -28,10 +28,15 @@ def test_container_still_shares_the_network_of_another_service_after_agents_rest
 
     def is_joined() -> bool:
         tasks = by_group(cluster)
-        inspected = engine.inspect_container(tasks["client"]["handle"])
         assert tasks["client"]["node_id"] == tasks["tunnel"]["node_id"]
-        mode: str = inspected["HostConfig"]["NetworkMode"]
-        return mode == f"container:{tasks['tunnel']['handle']}"
+        client, tunnel = (
+            Path(f"/proc/{engine.inspect_container(tasks[name]['handle'])['State']['Pid']}/ns/net")
+            for name in ("client", "tunnel")
+        )
+        try:
+            return client.samefile(tunnel)
+        except OSError:  # one of them has just exited
+            return False
 
     # `web` becomes healthy once it can reach `client` using the host name `tunnel`.
     cluster.run(str(FILE))
@@ -51,7 +56,7 @@ def test_container_still_shares_the_network_of_another_service_after_agents_rest
     engine.kill(first["tunnel"]["handle"])
     wait_for(
         "tunnel runs again",
-        lambda: by_group(cluster)["tunnel"]["handle"] != first["tunnel"]["handle"],
+        lambda: by_group(cluster)["tunnel"]["attempt"] > first["tunnel"]["attempt"],
     )
     wait_for("client has joined it", is_joined)
 

@@ -126,7 +126,7 @@ def is_written(client: Client, inspected: Raw, name: str) -> bool:
         return True  # the container inherited it for that reason
     mounts = {one.get("Name"): one for one in inspected["Mounts"]}
     if _is_readable(mounts[name]["Source"]):
-        times_ns = time_ns(inspected["Created"]), time_ns(inspected["State"]["StartedAt"])
+        times_ns = time_ns(inspected["Created"]), _started_ns(inspected)
         top = clean_path(mounts[name]["Destination"])
         inner = {posixpath.relpath(one["Destination"], top) for one in inspected["Mounts"]}
         with contextlib.suppress(OSError):
@@ -134,11 +134,22 @@ def is_written(client: Client, inspected: Raw, name: str) -> bool:
     return _ask_engine(client, name) is not Contents.EMPTY
 
 
+def _started_ns(inspected: Raw) -> int:
+    """Return a time just before the container's program started.
+
+    The engine records StartedAt late, after a task's first writes. It writes the host name earlier.
+    """
+    if inspected["Id"] in (path := inspected.get("HostnamePath") or ""):  # not a partner's file
+        with contextlib.suppress(OSError):
+            return os.stat(path).st_mtime_ns
+    return time_ns(inspected["State"]["StartedAt"])
+
+
 def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Container[str]) -> bool:
     """Return True if a task has changed the directory that the engine filled from its image.
 
-    The engine copies the files with their old modification times, after `created_ns`. It records
-    `started_ns` a little late, so the change times alone would miss a task's first writes.
+    The engine copies the files with their old modification times, after `created_ns`. The change
+    times alone would miss what the task wrote before its latest start, at `started_ns`.
     `mounted` holds the relative paths of mount points. May raise OSError.
     """
     pending, count = [top], 0
