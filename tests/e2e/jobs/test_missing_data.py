@@ -130,7 +130,7 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
         hosts.cube(*remedy(hosts, "pruned", "recover"), "--yes")
         assert shell(hosts, "pruned", "cat /data/rows") == "new\n"
         hosts.cube("volume", "backup", "pruned_data")
-        refusal = hosts.cube("volume", "restore", "pruned_data", "--yes", code=2).stderr
+        refusal = hosts.cube("volume", "restore", "pruned_data", "--yes", code=5).stderr
         earlier = re.search(r"cube (volume restore .*?) +\(its earlier data", refusal)
         assert earlier, refusal
         hosts.cube(*earlier[1].split(), "--yes")
