@@ -34,6 +34,7 @@ from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
 from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId
+from cube.model.leases import leaderless_warning
 from cube.model.levels import versions
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
@@ -273,7 +274,10 @@ class ClusterView:
             Topic.LOG: [status.fault and f"this node cannot write its log: {status.fault}"],
             # Any node can see that the cluster has only one voter, but only the leader knows the
             # reason.
-            Topic.VOTERS: [node.voter_loop.why or (ONE_VOTER if len(status.voters) == 1 else "")],
+            Topic.VOTERS: [
+                node.voter_loop.why or (ONE_VOTER if len(status.voters) == 1 else ""),
+                "" if status.leader else leaderless_warning(state, self._node_id),
+            ],
             Topic.MASS_FAILURE: [self._brake.of(state.nodes)],
             Topic.IMAGE_SPACE: [self._full.of(state.nodes)],
             Topic.RESTARTS: restarts(state, now_ms),

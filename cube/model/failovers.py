@@ -73,6 +73,13 @@ def lacks_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy | No
     return copy is None or not node.shutdown.is_complete_copy(copy.at_ms)
 
 
+def is_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy) -> bool:
+    """Return True if the node's host has shut down in order, and `copy` has all of its writes."""
+    node = state.nodes.get(node_id)
+    shutdown = None if node is None else node.shutdown
+    return shutdown is not None and shutdown.is_complete_copy(copy.at_ms)
+
+
 def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
     """Return the standby's last good copy, provided that it has every volume of the set."""
     standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])

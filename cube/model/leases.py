@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from cube.model.cluster import Job, Node
-from cube.model.ids import JobId
+from cube.model.cluster import ClusterState, Job, Node
+from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec
 from cube.model.task import Task
 from cube.model.units import format_duration
@@ -42,6 +42,23 @@ def stopped_within_ms(group: GroupSpec) -> int:
     """Return the time from a node's last contact until a leased task of this group has stopped."""
     lease_ms = group.lost_after_ms + group.stop_timeout_ms
     return lease_ms + lease_ms * CLOCK_DRIFT_PER_MILLE // 1000 + LATENESS_MS
+
+
+def leaderless_warning(state: ClusterState, node_id: NodeId) -> str:
+    """Return what a node without a leader does to its leased tasks, or "" if it has none."""
+    leased = [
+        (task.name, group.lost_after_ms)
+        for task in state.tasks_of_node(node_id)
+        if task.live and (group := state.group_of(task)) is not None and group.is_leased
+    ]
+    if not leased:
+        return ""
+    name, lost_after_ms = min(leased)
+    more = f" and {len(leased) - 1} more" if len(leased) > 1 else ""
+    return (
+        f"a lease stops {name}{more} after {format_duration(lost_after_ms)} without a leader; "
+        "the states shown here are out of date until a leader is back"
+    )
 
 
 def silence_ms(node: Node, now_ms: int) -> int:

@@ -11,7 +11,7 @@ from cube.model.diagnostics.volume_standbys import (
     present_home,
     watched_sets,
 )
-from cube.model.failovers import is_gone
+from cube.model.failovers import is_gone, is_last_copy
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.units import format_duration, format_time
 from cube.model.volume_claims import WARNINGS_MAX, volume_reference
@@ -90,6 +90,8 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
     reference = watched.reference(state)
     if running_failover(state, watched) is not None:
         return f"cube volume history {reference}    shows the failover's progress"
+    if is_last_copy(state, watched.volume_set.node_id, watched.copy):
+        return f"cube volume failover {reference}    loses nothing, as the host sent a last copy"
     since = format_time(watched.copy.at_ms)
     return f"cube volume failover {reference}    gives up all writes after {since}"
 

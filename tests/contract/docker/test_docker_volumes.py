@@ -10,12 +10,15 @@ import pytest
 
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.drivers.docker.storage import contents
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
+from cube.model.storage.operations import Contents
 from cube.ports.volumes import VolumeStore
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id
+from tests.support.engine_exec import exec_output
 
 pytestmark = pytest.mark.docker
 
@@ -116,3 +119,31 @@ async def test_application_cannot_mount_existing_volume_that_was_not_created_for
         for name in (new, composed, forgotten):
             with contextlib.suppress(docker.errors.NotFound):
                 rig.client.remove_volume(name)
+
+
+@pytest.mark.parametrize("is_root", [True, False])
+async def test_contents_are_found_with_or_without_access_to_the_engines_directory(
+    rig: DockerRig, monkeypatch: pytest.MonkeyPatch, is_root: bool
+) -> None:
+    if not is_root:
+        monkeypatch.setattr(contents, "_is_readable", lambda _: False)
+    name = f"test-{new_task_id()}"
+    launch = msgspec.structs.replace(
+        shell(rig.launch(new_task_id()), "exec sleep 3000"),
+        mounts=(MountSpec(MountType.VOLUME, "/data", source=name),),
+    )
+    started = await run(rig, launch)
+    for script, expected in (
+        ("true", Contents.EMPTY),
+        ("touch db.pid; mkfifo pipe", Contents.EMPTY),
+        ("mkdir base; head -c 1000000 /dev/zero >base/table; touch .profile", Contents.FILLED),
+        ("rm -rf *", Contents.HIDDEN),
+    ):
+        command = rig.client.exec_create(started.handle, ["sh", "-c", f"cd /data; {script}"])
+        exec_output(rig.client, command["Id"])
+        assert await rig.driver.volume_contents([name]) == {name: expected}, script
+    await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
+    assert await rig.driver.volume_contents([name]) == {name: Contents.HIDDEN}
+    await rig.driver.remove(launch.task_id, keep_logs=False)
+    rig.client.remove_volume(name)
+    assert await rig.driver.volume_contents([name]) == {name: Contents.ABSENT}

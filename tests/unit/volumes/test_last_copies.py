@@ -9,9 +9,11 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.errors import Unavailable
+from cube.model.leases import leaderless_warning
 from cube.model.storage.operations import FailureCode
 from cube.ports.cluster import Proposed
 from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.why.standbys import standby_warnings
 from cube.volumes.shutdown import OrderlyShutdown
 from tests.fakes.cluster import FakeCluster
 from tests.support.failovers import StandbyCluster
@@ -67,6 +69,13 @@ async def test_shutdown_waits_while_a_last_copy_can_come_and_fails_over_only_wit
     await asyncio.wait_for(preparing, wait_s_max)
     host.down("a")
     assert failover_outlook(host.state, host.volume_set(), host.now_ms).blocker == blocker
+    assert ("loses nothing" in standby_warnings(host.state, host.now_ms)[0]) == (blocker is None)
+
+
+def test_node_without_a_leader_names_the_tasks_that_its_lease_stops() -> None:
+    host = Host()
+    assert "stops db.g.0 after 30s" in leaderless_warning(host.state, host.node("a"))
+    assert leaderless_warning(host.state, host.node("b")) == ""
 
 
 @virtual

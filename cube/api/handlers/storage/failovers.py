@@ -15,7 +15,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_salvage,
     present_home,
 )
-from cube.model.failovers import is_gone, is_out_of_reach, leases_of_set, usable_copy
+from cube.model.failovers import is_gone, is_last_copy, is_out_of_reach, leases_of_set, usable_copy
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
 from cube.model.units import format_time, listed
@@ -106,6 +106,11 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     name = volume_set.named_volumes[0]
     home, target = node_name(state, volume_set.node_id, name), state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
+    if is_last_copy(state, volume_set.node_id, copy):
+        moved = f"the data on {home} is set aside, and the tasks restart on {target.name}"
+        warnings = plans.bind_mount_warnings(state, volume_set, target)
+        kept = f"nothing is lost, because {home} sent a last copy when it shut down"
+        return (kept, moved, *(f"warning: {one}" for one in warnings))
     if volume_set.node_id in state.nodes:
         if not state.storage.missing(volume_set.node_id, volume_set.names):
             lines.append(f"if you wait and {home} comes back, nothing is lost")
