@@ -8,10 +8,12 @@ import pytest
 from playwright.async_api import expect
 
 from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     BackupRecord,
+    Contents,
     FailureCode,
     OperationKind,
     OperationStep,
@@ -103,6 +105,21 @@ async def test_user_can_back_up_move_and_restore_a_volume_from_the_dashboard(
         await expect(operations).to_contain_text("Restore of shop_db")
         [restore] = world.state.storage.active()
         assert (restore.request.snapshot, restore.request.target) == (OLD, world.node("off-2"))
+
+
+async def test_anonymous_volume_shows_its_path_and_that_its_data_is_missing(tmp_path: Path) -> None:
+    world = shop()
+    (task,) = world.state.tasks.values()
+    world.do(ReportVolumes(task.node_id, (WrittenVolume(task.id, "/var/lib/db", OLD),)))
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        api.shared.volumes = fake_volumes(world)
+        page = await browser.open(f"http://{api.address}/ui/volumes")
+        row = page.locator("tr", has_text="anonymous, at /var/lib/db")
+        await expect(row.get_by_role("button")).to_have_text(["Move…", "Back up", "Restore…"])
+        gone = SeenVolume("shop_db-var-lib-db", OLD, Contents.ABSENT)
+        world.do(ReportVolumes(task.node_id, seen=(gone,)))
+        await expect(row).to_contain_text("data missing")
+        await expect(row.get_by_role("button")).to_have_text(["Restore…"])
 
 
 async def test_drain_dialog_names_the_volumes_that_move_along(tmp_path: Path) -> None:

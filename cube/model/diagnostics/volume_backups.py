@@ -69,6 +69,8 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
     watched = []
     for (name, node_id), (interval_ms, created_at_ms) in sorted(wanted.items()):
         data = state.storage.data_of(node_id, name)
+        if state.storage.missing(node_id, set_or_alone(state, node_id, name).names):
+            continue  # it must not be backed up, and has a warning of its own
         if has_repository and data.backup_failure is not None:
             status = BackupStatus.FAILING
         elif has_repository and data.backup is not None:

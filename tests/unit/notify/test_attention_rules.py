@@ -9,15 +9,20 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.diagnostics.missing_data import missing_data_warnings
+from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.findings import Topic, describe
+from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
 from cube.model.network.certificates import CertificateStage, SiteCertificate
-from cube.model.storage.operations import VolumeSettings
+from cube.model.storage.operations import Contents, VolumeSettings
 from cube.model.storage.volumes import Volume
 from cube.scheduler.why.explain import explain
 from tests.fakes.cron_cluster import HOUR_MS
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import job_spec
+from tests.support.volume_operations import volumes
 from tests.unit.api.jobs.test_api_runs import two_runs
 
 
@@ -78,6 +83,23 @@ def test_full_disk_is_reported() -> None:
     short = DriverInfo(name="docker", healthy=False, reason="full", attributes={"disk": "short"})
     cluster.do(c.RegisterNode(replace(facts, drivers={**facts.drivers, "docker": short})))
     assert said(cluster.state) == [("the disk of n2 is nearly full", "cube node gc n2")]
+
+
+def test_missing_data_is_reported_as_in_cube_status_and_no_backup_is_suggested() -> None:
+    cluster = Cluster("n1")
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    cluster.submit(web(1, driver=DriverName.DOCKER, image="db", mounts=volumes("db")))
+    cluster.roll()
+    for contents in (Contents.FILLED, Contents.ABSENT):
+        cluster.do(ReportVolumes(cluster.node("n1"), seen=(SeenVolume("db", "db", contents),)))
+    cluster.report(cluster.live("web")[0], "failed", reason="volume_missing", released=True)
+    state, now_ms = cluster.state, cluster.now_ms + 2 * HOUR_MS
+    (warning,) = missing_data_warnings(state)
+    warnings = {Topic.LOST_VOLUMES: [warning], Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms)}
+    found = findings(state, now_ms, warnings, SlotsOfJobs(), lambda s, j: explain(s, now_ms, j))
+    assert warning in [one.detail for one in found]
+    assert {describe(one).command for one in found} == {"cube why web", "cube status"}
+    assert not any("no backup" in text for text in warnings[Topic.VOLUME_BACKUPS])
 
 
 def test_volume_without_a_backup_is_reported_after_an_hour() -> None:

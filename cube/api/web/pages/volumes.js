@@ -12,7 +12,7 @@ import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets
 
 const LATE_INTERVALS = 2; // as in cube/model/diagnostics/volume_backups.py
 const FINISHED_SHOWN = 5;
-const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover" };
+const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover", import: "Import", undo: "Undo" };
 const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to end", "failover holding": "switching to the copy" };
 const STANDBY_WORDS = { no_node: "no node", no_copy: "no copy yet", failing: "failing", late: "late" };
 const REFRESH_S = 5; // a standby's rounds cause no events
@@ -87,10 +87,11 @@ async function failOver(volume) {
 function Actions({ volume, hasRepository }) {
   if (volume.name.startsWith("/")) return null;
   if (volume.operation) return html`<${State} look="wait" word="in progress" />`;
+  const isReadable = isUp(volume) && !volume.missing;
   return html`<div class="row">
-    ${may("operator") && volume.standby?.outlook && html`<button onClick=${() => act("", () => failOver(volume))}>Fail over…</button>`}
-    ${may("operator") && isUp(volume) && html`<button onClick=${() => act("", () => move(volume))}>Move…</button>`}
-    ${may("deployer") && isUp(volume) && hasRepository && html`<button onClick=${() => act(`${volume.name} is being backed up.`, () => api.post(pathOf(volume, "backup")))}>Back up</button>`}
+    ${may("operator") && (volume.standby?.outlook || (volume.missing && volume.standby?.good_until)) && html`<button onClick=${() => act("", () => failOver(volume))}>Fail over…</button>`}
+    ${may("operator") && isReadable && html`<button onClick=${() => act("", () => move(volume))}>Move…</button>`}
+    ${may("deployer") && isReadable && hasRepository && html`<button onClick=${() => act(`${volume.name} is being backed up.`, () => api.post(pathOf(volume, "backup")))}>Back up</button>`}
     ${may("operator") && hasRepository && html`<button onClick=${() => act("", () => restore(volume))}>Restore…</button>`}</div>`;
 }
 
@@ -172,8 +173,8 @@ export function Volumes() {
     ${byNode.map(([node, own]) => html`<${Measure} key=${node} node=${node} copies=${own.map((one) => one.engine_name).join()} onSizes=${setSizes} />`)}
     <${Panel} title="Volumes" id="volumes" note=${repository ? `backed up to ${repository}` : "not backed up"} actions=${html`<${Command} text=${repository ? "cube volume ls" : "cube cluster settings volume_repository=ADDRESS"} />`}>
     ${shown.length ? html`<div class="wide"><table class="stack"><thead><tr><th>Volume</th><th>Node</th><th>Used by</th><th>Size</th><th>Standby</th><th>Backup</th><th>If the node is lost</th><th><span class="unseen">Actions</span></th></tr></thead>
-      <tbody>${shown.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td>
-        <td>${one.lost ? html`<${State} look="bad" word="lost with ${one.node_name}" />` : html`<${NodeLink} name=${one.node_name} /> ${!isUp(one) && html`<${State} look="bad" word="not ready" />`}`}</td>
+      <tbody>${shown.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code>${one.target && html` <span class="soft">anonymous, at ${one.target}</span>`}</td>
+        <td>${one.lost ? html`<${State} look="bad" word="lost with ${one.node_name}" />` : html`<${NodeLink} name=${one.node_name} /> ${(one.missing || !isUp(one)) && html`<${State} look="bad" word=${one.missing ? "data missing" : "not ready"} />`}`}</td>
         <td class="spare"><span class="addresses">${one.jobs.map((job) => html`<a href=${href(`jobs/${job}`)}>${job}</a>`)}</span></td>
         <td>${sizeOf(one) == null ? html`<span class="soft">–</span>` : size(sizeOf(one))}</td>
         <td class="whole"><${Standby} volume=${one} /></td><td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
