@@ -19,6 +19,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import MOUNTS_MAX, DriverName
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
+from cube.model.outcome import Rejected
 from cube.model.task import Task
 from cube.model.volume_contents import (
     Ending,
@@ -152,8 +153,9 @@ class VolumeWatch:
             last = self._last
             is_repeated = last is not None and last[0] == report and last[1] is state.tasks
             if report.seen or (report.written and not is_repeated):
-                await self._propose(report, actor=f"node:{self._node_id}")
-                self._last = report, state.tasks
+                proposed = await self._propose(report, actor=f"node:{self._node_id}")
+                is_taken = not isinstance(proposed.outcome, Rejected)
+                self._last = (report, state.tasks) if is_taken else None
 
     async def _written(
         self, driver: VolumeInspector, only: Container[TaskId] | None
