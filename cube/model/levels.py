@@ -41,12 +41,15 @@ SINCE: dict[str, int] = {
     "OperationKind.UNDO": 5,
     "RecordStandbyRound.deleted": 5,
     "ReportVolumes": 5,
+    "SeenVolume": 5,
     "SetAsideCopy.series": 5,
+    "Shutdown": 5,
     "Volume.target": 5,
     "VolumeData.contents": 5,
     "VolumeData.may_be_empty": 5,
     "VolumeData.missing_since_ms": 5,
     "VolumeSettings.is_read_only": 5,
+    "WrittenVolume": 5,
 }
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped

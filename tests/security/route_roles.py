@@ -72,6 +72,8 @@ GET /v1/volumes/{volume}/history
 GET /v1/volumes/{volume}/move
 GET /v1/volumes/{volume}/restore
 GET /v1/volumes/{volume}/failover
+GET /v1/volumes/{volume}/import
+GET /v1/volumes/{volume}/undo
 GET /v1/volume-operations
 GET /v1/volume-operations/{operation}
 GET /v1/images
@@ -143,6 +145,10 @@ POST /v1/volumes/{volume}/move
 POST /v1/volumes/{volume}/restore
 POST /v1/volumes/{volume}/failover
 POST /v1/volumes/{volume}/ack
+POST /v1/volumes/{volume}/import
+POST /v1/volumes/{volume}/export
+POST /v1/volumes/{volume}/undo
+POST /v1/volume-operations/{operation}/archive
 POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}

@@ -543,7 +543,7 @@ ONE_ERROR = [
             ('type = "config"\nsource = "a"\nuid = "web"', "uid", "whole number"),
             ('type = "config"\nsource = "a"\nread_only = false', "read_only", "always"),
             ('type = "config"\nsource = "a"\nsize = 4096', "size", "only tmpfs"),
-            ('type = "volume"\nsource = "aa"\ntarget = "/a"\nmode = "0400"', "mode", "secrets and"),
+            ('type = "bind"\nsource = "/aa"\ntarget = "/a"\nmode = "0400"', "mode", "secrets and"),
             ('type = "bind"\nsource = "/a"\ntarget = "/a"\nuid = 0', "uid", "secrets and"),
             ('type = "volume"\nsource = "aa"\ntarget = "/a"\ncreate = true', "create", "only bind"),
             (

@@ -33,6 +33,7 @@ DEFAULTS = {
     "volume_bandwidth": "0",
     "volume_password_saved": True,
     "volume_standby": "off",
+    "volume_backups": True,
 }
 
 

@@ -36,7 +36,7 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
-from tests.support.volume_operations import assign_standby, record_round
+from tests.support.volume_operations import assign_standby, complete, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS
 from tests.unit.cli.images.test_cli_images import ONE, push
@@ -61,10 +61,13 @@ ASKS = {
     "run": "--detach --name shop -- true",
     "secret rm": "unused",
     "token rm": IDS[TokenRole.VIEWER],
+    "volume export": "notes existing.tar",
     "volume failover": "posts --timeout 1s",
+    "volume import": "notes existing.tar --timeout 1s",
     "volume recover": "lost --empty",
     "volume restore": "posts --timeout 1s",
     "volume rm": "unclaimed",
+    "volume undo": "notes --timeout 1s",
 }
 # Commands that need no confirmation, grouped by the reason why they are safe.
 DOES_NOT_ASK = {
@@ -117,7 +120,10 @@ DESTRUCTIVE_ROUTES = {
     "POST /v1/jobs/{job}/rollback": "rollback",
     "POST /v1/volumes/recover": "volume recover",
     "POST /v1/volumes/{volume}/failover": "volume failover",
+    "POST /v1/volumes/{volume}/import": "volume import",
+    "POST /v1/volume-operations/{operation}/archive": "volume import",
     "POST /v1/volumes/{volume}/restore": "volume restore",
+    "POST /v1/volumes/{volume}/undo": "volume undo",
     "PUT /v1/nodes/{node}/drain": "node drain",
 }
 # Routes used by the commands in DOES_NOT_ASK.
@@ -138,7 +144,7 @@ HARMLESS_ROUTES = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
     POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel,
-    POST /v1/volumes/{volume}/ack"""
+    POST /v1/volumes/{volume}/ack, POST /v1/volumes/{volume}/export"""
 
 
 def names_in(text: str) -> list[str]:
@@ -202,10 +208,11 @@ def database(volume: str) -> dict[str, object]:
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     """Yield a cluster in which n1 is up, n2 is down and n3 has been removed.
 
-    Nodes n2 and n3 each have a volume.
+    Each node has a volume, and that of n1 has been restored.
     """
     world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
     world.running(job_spec("shop"), "n1")
+    world.running(job_spec("pad", db=database("notes")), "n1")
     world.running(job_spec("blog", db=database("posts")), "n2")
     world.running(job_spec("wiki", db=database("lost")), "n3")
     record_round(world, assign_standby(world, "n2", "n1", "posts").id)
@@ -218,15 +225,17 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     world.do(create_token(TokenRole.VIEWER))
     push(world, ONE, "1")
     (tmp_path / "existing").write_text("mine")
+    (tmp_path / "existing.tar").write_bytes(bytes(1024))
     make_data_dir(tmp_path / "survivor")
     other = Context(name="other", addresses=("https://other:7700",), cluster_id="another")
     Contexts({"XDG_CONFIG_HOME": str(tmp_path)}).save(other, "", "its-token")
     async with served(world) as api:
         api.local_tasks.volumes["unclaimed"] = True
         world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+        complete(world, "restore", "n1", "n1", ("notes",))
         series = {"posts": str(world.state.node_names["n2"])}
         backup = VolumeSnapshot(id="a" * 64, at_ms=world.now_ms, series=series)
-        api.shared.volumes = FakeLocalVolumes(backups=[backup])
+        api.shared.volumes = FakeLocalVolumes(backups=[backup], archive=bytes(10240))
         for kind in ("secret", "config"):
             await cube(api, kind, "set", "unused", stdin="value")
         await cube(api, "secret", "set", "password", stdin="old")

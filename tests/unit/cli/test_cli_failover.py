@@ -299,7 +299,7 @@ async def test_restore_as_opens_diverged_data_without_a_repository(api: Served) 
     line = "volume restore data.cube-original --as old"
     assert "node n2 is down" in (await cube(api, line)).err
     mark(world, "n2", NodeStatus.READY)
-    assert "--node n2" in (await cube(api, f"{line} --node n1")).err
+    assert "data.cube-original@n2" in (await cube(api, f"{line} --node n1")).err
     assert "--as NAME" in (await cube(api, "volume restore data.cube-original")).err
     command = asyncio.create_task(cube(api, line))
     async with asyncio.timeout(60):

@@ -39,7 +39,7 @@ token ls | token create | token rm nix
 cluster settings | cluster new-secret
 context ls | context show | context use - | context rm nix
 volume history nix | volume move nix n2 | volume backup nix | volume restore nix | volume cancel nix
-volume failover nix | volume ack nix
+volume failover nix | volume ack nix | volume undo nix | volume import nix /nix/none
 volume ls | image ls | image show nix
 stop shop --detach | rm shop --detach | rm nix
 version | ui
@@ -55,7 +55,7 @@ OTHERS = {
     "deployment resume", "node drain", "task signal", "raft snapshot", "secret set", "secret rm",
     "config set", "config show", "config rm", "cluster join-token", "cluster rotate-keys",
     "cluster rotate-ca", "cluster recover", "cluster restore", "volume rm", "volume recover",
-    "image push", "image rm", "port-forward",
+    "image push", "image rm", "port-forward", "volume export",
 }  # fmt: skip
 
 

@@ -147,7 +147,7 @@ def test_bind_mount_of_local_files_that_cannot_be_copied_to_nodes_is_rejected(
 ) -> None:
     found = errors(web(f"./x:/x{option}"), mounted(x=there))["services.web.volumes[0]"]
     assert problem in found
-    assert there is None or "/srv/shop/x:/x is this path on a node" in found
+    assert there is None or "write /srv/shop/x:/x to use a node's copy" in found
 
 
 def test_two_paths_that_map_to_the_same_volume_name_are_rejected() -> None:

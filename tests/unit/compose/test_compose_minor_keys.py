@@ -73,10 +73,18 @@ def test_propagation_of_a_bind_mount_is_kept() -> None:
     assert service({"volumes": ["/srv:/data:ro,rslave"]}).mounts[0].options == "rslave"
 
 
-def test_anonymous_volume_gets_a_stable_name() -> None:
-    short, long = service(
-        {"volumes": ["/var/lib/data", {"type": "volume", "target": "/cache"}]}
-    ).mounts
+def test_anonymous_volume_counts_as_a_volume_of_the_image() -> None:
+    found = service({"volumes": ["/var/lib/data/", {"type": "volume", "target": "/cache"}]})
+    assert (found.mounts, found.docker.volumes) == ((), ("/var/lib/data", "/cache"))
+
+
+def test_service_can_mark_its_data_as_disposable() -> None:
+    assert service({"x-cube": {"disposable": True}}).disposable
+
+
+def test_anonymous_volume_of_a_global_service_gets_a_stable_name() -> None:
+    volumes = ["/var/lib/data", {"type": "volume", "target": "/cache"}]
+    short, long = service({"volumes": volumes, "deploy": {"mode": "global"}}).mounts
     assert short == MountSpec(MountType.VOLUME, "/var/lib/data", "shop_web-var-lib-data")
     assert long == MountSpec(MountType.VOLUME, "/cache", "shop_web-cache")
 

@@ -208,7 +208,7 @@ def test_anonymous_volume_is_never_shared_by_accident(services: dict[str, list[o
 
 def test_anonymous_volume_may_have_the_name_of_an_unused_volume() -> None:
     file = project(db=["/data", "/data/"]) | {"volumes": {"db-data": None}}
-    assert [source for source, _ in places(composed(file), "db")] == ["shop_db-data"]
+    assert composed(file).spec.groups["db"].docker.volumes == ("/data",)
 
 
 def test_tmpfs_volume_is_shared_through_volumes_from() -> None:

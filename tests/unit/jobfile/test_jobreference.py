@@ -35,6 +35,7 @@ network_aliases = ["a:b"]
 links = ["c:d"]
 templates = true
 internal = true
+disposable = true
 ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
   { type = "volume", source = "data", target = "/h", subpath = "h" },
@@ -48,6 +49,7 @@ checks = [{ type = "http" }, { type = "exec", command = ["true"] }]
 placement.affinities = [{ attribute = "node.name", value = "n1" }]
 [groups.site]
 image = "nginx"
+docker.volumes = ["/data"]
 ingress = "a.org"
 ingress_image_port = true
 ingress_tls = true

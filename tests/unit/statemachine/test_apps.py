@@ -47,13 +47,13 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
-        network_aliases links templates ingress_image_port ingress_tls middlewares autoscale""",
+        network_aliases links templates ingress_image_port ingress_tls middlewares autoscale disposable""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
         device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop""",
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
-        tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges""",
+        tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes""",
     ),
     s.PortSpec: ("host publish count protocol", "target address"),
     s.MountSpec: (
@@ -85,7 +85,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    AcknowledgeFailover"""
+    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:

@@ -88,7 +88,9 @@ def test_retry_delay_doubles_up_to_its_limit() -> None:
     assert minutes == [1, 2, 4, 8, 16, 32, 60, 60]
 
 
-@pytest.mark.parametrize("kind", sorted(set(OperationKind) - {OperationKind.FAILOVER}))
+@pytest.mark.parametrize(
+    "kind", sorted(set(OperationKind) - {OperationKind.FAILOVER, OperationKind.UNDO})
+)
 def test_node_starts_its_own_due_backup_unless_an_operation_runs(kind: OperationKind) -> None:
     cluster = running(spec("data"))
     later_ms = cluster.now_ms + HOUR_MS

@@ -202,8 +202,8 @@ async def test_command_on_set_aside_data_says_how_to_use_it(shop: Shop, line: st
     shop.finish(request)
     await command
     err = (await shop.run("volume " + line.format("data.cube-original"))).err
-    assert "a restore set aside on n2" in err and "the Docker volume data on n2" in err, err
-    assert "docs/volumes.md#undo-a-restore" in err
+    assert "an earlier restore set aside on n2" in err, err
+    assert "cube volume undo data.cube-original@n2" in err
 
 
 async def test_history_keeps_the_names_of_removed_nodes(shop: Shop) -> None:

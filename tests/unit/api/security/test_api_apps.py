@@ -24,7 +24,8 @@ CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes,
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}, GET /v1/nodes/{node}/volume-space,
     GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/history, GET /v1/volumes/{volume}/move,
     GET /v1/volumes/{volume}/restore, POST /v1/volumes/{volume}/backup, GET /v1/volume-operations,
-    GET /v1/volume-operations/{operation}, GET /v1/volumes/{volume}/failover"""
+    GET /v1/volume-operations/{operation}, GET /v1/volumes/{volume}/failover,
+    GET /v1/volumes/{volume}/import, GET /v1/volumes/{volume}/undo"""
 
 
 def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:

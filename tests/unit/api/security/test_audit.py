@@ -63,7 +63,12 @@ def test_every_write_route_has_an_audit_action() -> None:
         for route in ROUTES
         if route.kind is Kind.WRITE and route.method != "GET"
     }
-    assert writes | {("POST", "/v1/raft/snapshot")} == set(ACTIONS)
+    streams = (
+        "/v1/raft/snapshot",
+        "/v1/volumes/{volume}/export",
+        "/v1/volume-operations/{operation}/archive",
+    )
+    assert writes | {("POST", path) for path in streams} == set(ACTIONS)
 
 
 async def test_retried_write_produces_one_audit_event() -> None:

@@ -46,7 +46,8 @@ def test_reading_a_mounted_directory_stops_at_the_file_limit(tmp_path: Path) -> 
 
 
 def test_empty_directories_below_a_mounted_directory_are_listed(tmp_path: Path) -> None:
-    assert files_at(tmp_path) == LocalFiles({}, is_directory=True)
+    owner = os.geteuid(), os.getegid()
+    assert files_at(tmp_path) == LocalFiles({}, is_directory=True, owner=owner, mode=0o700)
     (tmp_path / "cache/pages").mkdir(parents=True)
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/.gitkeep").touch()

@@ -168,7 +168,7 @@ def test_bind_mount_with_create_option_lets_the_engine_create_the_directory() ->
 def test_options_not_set_in_the_launch_spec_are_omitted_so_that_image_defaults_apply() -> None:
     config = config_of(stop_signal="")
     assert set(config) == {
-        "Image", "Env", "Labels", "HostConfig", "AttachStdout", "AttachStderr"
+        "Image", "Env", "Labels", "HostConfig", "AttachStdout", "AttachStderr", "StopTimeout"
     }  # fmt: skip
     assert set(config["HostConfig"]) == {
         "LogConfig", "RestartPolicy", "Privileged", "Init", "ReadonlyRootfs", "SecurityOpt",
@@ -508,7 +508,8 @@ def test_health_is_parsed_from_the_status_in_a_container_listing(
     [
         ("cube-00ff-2", {}, True, False),
         ("cube-logs-00ff-2", {}, True, True),
-        ("cube-00ff-3", {}, False, False),
+        ("cube-00ff-2", {"cube.attempt": "1"}, True, False),  # restarted in the same container
+        ("cube-00fe-2", {}, False, False),
         ("elsewhere", {}, False, False),
         ("cube-00ff-2", {"cube.node": "other"}, False, False),
         ("cube-00ff-2", {"cube.cluster": "other"}, False, False),

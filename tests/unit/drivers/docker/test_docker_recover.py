@@ -46,7 +46,7 @@ class Engine:
         ]  # fmt: skip
 
     def inspect_container(self, name: str) -> dict[str, Any]:
-        task = name.split("-")[1]
+        task = name if name in self.states else name.split("-")[1]
         if task == self.failing:
             raise DriverFailed("engine_down", "it is gone", transient=True)
         state = {"Status": self.states[task], "StartedAt": "2026-01-01T00:00:00Z"}
