@@ -42,6 +42,23 @@ def local_volumes(
         group
     ):
         return ()
+    if own := _own_volumes(state, job, name, group, slot):
+        return own
+    # A new shared volume is created on the same node as the volumes mounted alongside it.
+    linked = shared_with(job.spec, group)
+    for other_name in linked:
+        if (volume := state.volume(job.volumes_id, "", 0, other_name)) is not None:
+            return (volume,)
+    for other_name, other in job.spec.groups.items() if linked else ():
+        is_linked = not job.spec.is_everywhere(other) and set(linked) & set(shared_by(other))
+        if is_linked and (theirs := _own_volumes(state, job, other_name, other, 0)):
+            return theirs[:1]
+    return ()
+
+
+def _own_volumes(
+    state: ClusterState, job: Job, name: str, group: GroupSpec, slot: int
+) -> tuple[Volume, ...]:
     volumes: dict[tuple[str, NodeId], Volume] = {}
     # Groups that share this group's network run on the same node, so their volumes count too.
     followers = [
@@ -56,13 +73,6 @@ def local_volumes(
                 volumes.setdefault((volume.name, volume.node_id), volume)
         for volume in anonymous_volumes(state, job, group_name, group_spec, slot):
             volumes.setdefault((volume.name, volume.node_id), volume)
-    # a new shared volume is created on the same node as the volumes mounted alongside it
-    if not volumes:
-        linked = (
-            state.volume(job.volumes_id, "", 0, other_name)
-            for other_name in shared_with(job.spec, group)
-        )
-        return tuple(filter(None, linked))[:1]
     return tuple(volumes.values())
 
 

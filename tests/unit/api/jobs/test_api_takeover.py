@@ -102,6 +102,23 @@ async def test_plan_puts_every_replica_with_its_data_and_changes_nothing() -> No
         assert api.world.state is before
 
 
+@pytest.mark.parametrize("data", [MEDIA, CACHE])
+@pytest.mark.parametrize("node", ["n1", "n2"])
+async def test_new_shared_volume_is_created_beside_the_data_that_is_mounted_with_it(
+    data: ComposeVolume, node: str
+) -> None:
+    text = """
+    name: shop
+    services:
+      build: {image: web, volumes: [static:/static]}
+      cache: {image: web, volumes: [static:/static, media:/media], depends_on: [build]}
+    volumes: {static: {}, media: {}}
+    """
+    async with cluster([data] * (node == "n1"), [data] * (node == "n2")) as (api, _):
+        plan = await post(api, "/v1/jobs/plan", 200, text)
+        assert [one["node"] for one in plan["placements"]] == [node, node]
+
+
 async def test_nothing_is_adopted_for_a_job_that_is_rejected() -> None:
     async with cluster([], [DB]) as (api, _):
         await post(api, "/v1/jobs?adopt=shop_db", 412, **{"If-Match": '"7"'})
