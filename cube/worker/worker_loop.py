@@ -132,8 +132,7 @@ class WorkerLoop:
         self._is_caught_up = is_caught_up
         self._propose = propose
         self._port_tests = PortTests(ports, drivers)
-        self._values = values
-        self._networks = networks
+        self._values, self._networks = values, networks
         self._archive, self._volumes = archive, volumes
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False

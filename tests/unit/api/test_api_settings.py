@@ -179,7 +179,8 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "ingress_acme", DEFAULTS["ingress_acme"], "ingress_acme_ca", "-",
             "ingress_image", "caddy:2", "ingress_trusted_proxies", "-",
             "volume_repository", "-", "volume_bandwidth", "0",
-            "volume_password_saved", "on", "volume_standby", "off", "level", "auto", f"({LEVEL})",
+            "volume_password_saved", "on", "volume_backups", "on", "volume_standby", "off",
+            "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
         assert (await cube(api, "cluster", "settings"))[1] == out
         code, out, _ = await cube(

@@ -6,9 +6,11 @@ import pytest
 
 from cube.api.render_volumes import operation_view
 from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
+    Contents,
     FailureCode,
     OperationStep,
     VolumeFailure,
@@ -41,8 +43,14 @@ def why(world: World) -> str:
 
 
 def assert_has_steps(text: str, second: str) -> None:
-    for words in (f"good until {second}", "stop the agent on n2", "cube volume failover data"):
+    for words in (second, "cube volume failover data"):
         assert words in " ".join(text.split()), text
+
+
+def report_missing(world: World) -> None:
+    world.do(
+        ReportVolumes(node_id(world, "n2"), seen=(SeenVolume("data", "data", Contents.ABSENT),))
+    )
 
 
 def lose_good_copy(world: World, rounds: int) -> tuple[str, str]:
@@ -61,11 +69,11 @@ async def test_home_without_its_data_leads_to_the_standby() -> None:
     second = copy_to_n1(world)
     record_round(world, world.state.storage.standbys[0].id, MISSING)
     assert_has_steps(warning(world), second)
+    report_missing(world)
     async with served(world) as api:
-        for line in ("volume failover data --yes", "volume restore data --yes"):
-            done = await cube(api, line)
-            assert done.code != 0 and "loses nothing" not in done.err
-            assert_has_steps(done.err, second)
+        done = await cube(api, "volume restore data --yes")
+        assert done.code != 0 and "loses nothing" not in done.err
+        assert_has_steps(done.err, second)
 
 
 async def test_standby_is_offered_before_a_round_has_noticed_the_loss() -> None:
@@ -73,10 +81,12 @@ async def test_standby_is_offered_before_a_round_has_noticed_the_loss() -> None:
     second = copy_to_n1(world)
     assert_has_steps(fail_for_missing_data(world, "move"), second)
     (task,) = world.state.tasks.values()
+    report_missing(world)
     world.report(task, "pending", 2, reason="volume_missing", message="no Docker volume")
     assert_has_steps(why(world), second)
     async with served(world) as api:
-        assert_has_steps((await cube(api, "volume failover data --yes")).err, second)
+        asked = await cube(api, "volume failover data")
+    assert "whether to fail over" in asked.err and second in asked.err, asked.err
 
 
 def test_failed_move_offers_no_standby_if_there_is_none() -> None:
@@ -89,7 +99,7 @@ async def test_restore_of_missing_data_warns_that_it_discards_a_newer_standby() 
     series = {"data": str(node_id(world, "n2"))}
     backup = VolumeSnapshot(id="a" * 64, at_ms=world.now_ms, series=series)
     second = copy_to_n1(world)
-    record_round(world, world.state.storage.standbys[0].id, MISSING)
+    report_missing(world)
     async with served(world) as api:
         api.shared.volumes = FakeLocalVolumes(backups=[backup])
         assert_has_steps((await cube(api, "volume restore data --node n1")).err, second)

@@ -14,7 +14,14 @@ from cube.model.network.templates import hostname_of
 from cube.model.storage.anonymous import abandoned_data, anonymous_name
 from cube.model.storage.volumes import storage_changes
 from tests.support.builders import job
-from tests.unit.scheduler.test_anonymous_volumes import NAME, db, mount, shop, started, task_of
+from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
+    NAME,
+    db,
+    mount,
+    shop,
+    started,
+    task_of,
+)
 
 AT_DATA = DockerOptions(volumes=("/data",))
 
