@@ -217,18 +217,36 @@ def measure_standbys(sizes_mb: list[int], pairs: int, *, has_reflinks: bool) -> 
         return {f"{size_mb} MB": bench.measure(size_mb, pairs) for size_mb in sizes_mb}
 
 
+def measure_archives(size_mb: int) -> dict[str, Any]:
+    """Import a directory to the second node through the first, and export it again."""
+    result: dict[str, Any] = {}
+    with networked(2) as cluster:
+        data = cluster.directory / "data"
+        data.mkdir()
+        with (data / "large").open("wb") as file:
+            file.writelines(os.urandom(MB) for _ in range(size_mb))
+        for verb, *rest in (("import", str(data), "--node=n2"), ("export", f"{data}.tar")):
+            with memory_growth(cluster) as result[verb]:
+                began_s = time.monotonic()
+                cluster.cube("volume", verb, "archive", *rest)
+                result[verb]["mb_per_s"] = round(size_mb / (time.monotonic() - began_s))
+    return result
+
+
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench volumes", description=__doc__)
     parser.add_argument(
         "--size-mb", type=int, default=1_000, help="the size of the large file or database"
     )
     parser.add_argument("--files", type=int, default=100_000, help="the number of small files")
-    parser.add_argument("--only", choices=("moves", "backups", "standbys"))
+    parser.add_argument("--only", choices=("moves", "backups", "standbys", "archives"))
     parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
     parser.add_argument("--reflinks", action="store_true", help="put the standby part on XFS")
     options = parser.parse_args(args)
     if reason := why_no_engines():
         raise SystemExit(f"cannot simulate hosts: {reason}")
+    if options.only == "archives":
+        return measure_archives(options.size_mb)
     result: dict[str, Any] = {}
     if options.only in (None, "standbys"):
         sizes_mb = sorted({min(100, options.size_mb), options.size_mb})

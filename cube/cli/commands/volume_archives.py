@@ -117,7 +117,8 @@ def volume_export(settings: Settings, name: str, path: str, yes: bool) -> None:
         ) from None
     except OSError as error:
         why = error.strerror.lower() if error.strerror else str(error)
-        raise CommandError(FAILED, f"cannot write {path}", why) from None
+        target = "to standard output" if path == tar_streams.STANDARD_STREAM else path
+        raise CommandError(FAILED, f"cannot write {target}", why) from None
     if tar_streams.is_directory(path) and os.geteuid():
         note("warning: all files now belong to you; to keep their owners, export to a .tar file")
     note(f"exported volume {name}" + ("" if path == "-" else f" to {path}"))

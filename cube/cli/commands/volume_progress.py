@@ -96,7 +96,9 @@ def _until_done(
         shown.update(())
         if (failure := operation.failure) is not None:
             shown.pause()
-            if not operation.source_removed:
+            if operation.kind == "import":  # the volume may not exist
+                note("nothing was changed")
+            elif not operation.source_removed:
                 note(f"volume {name} is unchanged on {operation.source}")
             raise CommandError(FAILED, failure.what, failure.why, failure.hint)
         if not operation.is_active:

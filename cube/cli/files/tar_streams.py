@@ -36,6 +36,7 @@ _READERS: dict[bytes, Callable[[IO[bytes]], io.BufferedIOBase]] = {
     b"\xfd7zXZ": lzma.LZMAFile,
     b"BZh[1-9]1AY&SY": bz2.BZ2File,
 }
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
 _GZIP_LEVEL = 6  # that of the gzip program; Python's default is several times slower
 
@@ -63,7 +64,7 @@ def size_of(path: str) -> int:
     try:
         if path == STANDARD_STREAM:
             if sys.stdin.isatty():
-                raise OSError("standard input is a terminal")
+                raise OSError("it is a terminal")
             return 0
         if not os.path.isdir(path):
             return os.stat(path).st_size
@@ -94,6 +95,8 @@ def read_archive(path: str) -> Generator[Piece, None, None]:
             is_input = path == STANDARD_STREAM
             name = sys.stdin.fileno() if is_input else path
             file = stack.enter_context(open(name, "rb", closefd=not is_input))
+            if file.peek().startswith(_ZSTD_MAGIC):
+                raise OSError("it is compressed with zstd; pipe it through zstd -dc")
             readers = [one for magic, one in _READERS.items() if re.match(magic, file.peek())]
             source = stack.enter_context(readers[0](file)) if readers else file
             for chunk, done_bytes in counted(_chunks(source)):
@@ -118,7 +121,8 @@ def explaining_read(volume: str, path: str) -> Iterator[None]:
             why = error.strerror.lower()
         if os.path.isdir(path) and os.strerror(errno.EACCES).lower() in why.lower():
             hint = f"sudo tar -cS -C {shlex.quote(path)} . | cube volume import {volume} -"
-        raise CommandError(USAGE, f"cannot read {path}", why, hint) from None
+        source = "standard input" if path == STANDARD_STREAM else path
+        raise CommandError(USAGE, f"cannot read {source}", why, hint) from None
 
 
 @contextlib.contextmanager

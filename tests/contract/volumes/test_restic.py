@@ -129,6 +129,33 @@ async def test_backup_stops_retrying_when_the_server_cannot_store_its_lock(
     assert "Save(<lock/" in raised.value.failure.detail
 
 
+async def test_backup_reports_the_lock_of_a_killed_restic_and_continues_once_it_is_removed(
+    node: BackupRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic_module, "LOCK_POLL_S", 0.0)
+    repository, fifo = tmp_path / "repository", tmp_path / "fifo"
+    monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
+    local = ["restic", "--no-cache", "--quiet", f"--repo={repository}"]
+    subprocess.run([*local, "init"], check=True)
+    os.mkfifo(fifo)
+    # This command takes an exclusive lock before it opens the file.
+    with subprocess.Popen([*local, "key", "passwd", f"--new-password-file={fifo}"]) as holder:
+        writer = os.open(fifo, os.O_WRONLY)
+        holder.kill()
+    os.close(writer)
+    reports: list[CopyProgress] = []
+
+    def unlock(progress: CopyProgress) -> None:
+        reports.append(progress)
+        if progress.awaits_lock:
+            subprocess.run([*local, "unlock", "--remove-all"], check=True)
+
+    volumes = {"db": await node.new_volume()}
+    restic = opened(node, str(repository), credentials="")
+    assert await restic.back_up(volumes, volume_tags({"db": "mine"}), AT_MS, unlock)
+    assert reports[0].awaits_lock
+
+
 async def test_ensure_gives_up_when_server_never_answers(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

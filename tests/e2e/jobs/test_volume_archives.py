@@ -162,3 +162,25 @@ def test_import_that_is_killed_leaves_the_old_data_and_no_copy(
     assert hosts.last_operation()["failure"]["code"] in (code, "node_down")
     hosts.wait_for("the half copy is gone", lambda: copies(hosts) == before)
     assert "half" not in hosts.shell("ls /wal")
+
+
+def test_undo_of_a_failover_brings_back_the_abandoned_writes_once_their_node_returns(
+    hosts: Hosts,
+) -> None:
+    first, second = hosts.nodes
+    hosts.cube("cluster", "settings", "volume_standby=1h")
+    hosts.wait_for("the standby has a copy", lambda: hosts.storage_event("volume_standby_ready"))
+    hosts.shell("touch /data/late /wal/late")
+    second.kill()
+    hosts.wait_for("n2 is down", lambda: first.get("/v1/nodes/n2")["status"] == "down")
+    hosts.cube("volume", "failover", "ledger_wal", "--yes")
+    assert hosts.shell("find /data /wal -name late") == ""
+
+    hosts.wait_ready(hosts.start(second, first))
+    with contextlib.closing(connect(hosts.engines["n2"])) as client:
+        hosts.wait_for(
+            "n2 has stopped the old task",
+            lambda: hosts.all_ready(2) and not client.containers(filters={"label": "cube.task"}),
+        )
+    hosts.cube("volume", "undo", "ledger_wal", "--yes")
+    assert hosts.shell("find /data /wal -name late") == "/data/late\n/wal/late\n"

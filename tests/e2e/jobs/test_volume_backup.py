@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import ROOT, TestCluster, wait_for
+from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+from tests.support.command_line import cube_alone
 from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 
 pytestmark = [pytest.mark.needs("rsync", "restic"), pytest.mark.e2e, pytest.mark.docker]
@@ -130,6 +132,52 @@ def test_scheduled_backup_does_not_wait_for_the_slow_backups_of_other_jobs(
         "a backup has finished",
         lambda: b"volume_backup_done" in cluster.nodes[0].read(events),
         SCHEDULE_WAIT_S,
+    )
+    cluster.stop()
+
+
+def test_restored_cluster_writes_nothing_to_the_repository_until_it_takes_over(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster, repository, password = docker_cluster, tmp_path / "repository", tmp_path / "password"
+    form_cluster(cluster, 1)
+    (tmp_path / "compose.yaml").write_text(COMPOSE.replace("notes", "drill"))
+    cluster.run("compose.yaml")
+    repository.mkdir()
+    password.write_text(PASSWORD)
+    cluster.cube("secret", "set", "backup/password", str(password))
+    cluster.cube("cluster", "settings", f"volume_repository={repository}")
+    cluster.cube("volume", "backup", "drill_data")
+    cluster.wait_for(
+        "the state is saved", lambda: "cluster_saved" in cluster.nodes[0].log.read_text()
+    )
+    cluster.stop()
+    wait_for("restic has ended", lambda: not list(repository.glob("locks/*")))
+
+    def listing() -> dict[Path, int]:
+        """Return the times of all files and directories. A lock would change its directory's."""
+        return {path: path.stat().st_mtime_ns for path in repository.rglob("*")}
+
+    before, drill = listing(), cluster.add("drill")
+    (tmp_path / "sitecustomize.py").write_text(HURRIED)
+    cluster.environment["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
+    done = cube_alone(
+        *("cluster", "restore", "--repository", repository, "--password-file", password),
+        *("--data-dir", drill.directory, "--raft", str(drill.raft), "--insecure"),
+        DOCKER_HOST=cluster.environment["CUBE_DRIVERS_DOCKER_HOST"],
+    )
+    assert done.code == 0, done.err
+    cluster.wait_ready(cluster.start(drill))
+    cluster.wait_for("its engine answers", lambda: docker_ready(cluster))
+    cluster.cube("volume", "restore", "drill_data", "--yes")
+    assert cluster.cube("exec", "drill.db.0", "--", "cat", "/data/dump").stdout == "dumped\n"
+    assert "volume_backups=on" in cluster.cube("volume", "backup", "drill_data", code=5).stderr
+    assert "volume_backups=on" in cluster.cube("status", code=None).stdout
+    assert listing() == before
+
+    cluster.cube("cluster", "settings", "volume_backups=on")
+    cluster.wait_for(
+        "it saves its state", lambda: set(repository.glob("snapshots/*")) - set(before)
     )
     cluster.stop()
 

@@ -11,6 +11,7 @@ import contextlib
 import gzip
 import lzma
 import random
+import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -19,6 +20,8 @@ from unittest import mock
 import pytest
 
 from cube.api.handlers.storage import archives
+from cube.api.routes import ROUTES
+from cube.api.security.auth import Role
 from cube.cli.commands import volume_archives
 from cube.cli.files.tar_streams import read_archive
 from cube.model import commands as c
@@ -119,6 +122,19 @@ async def test_import_is_cancelled_when_a_compressed_file_is_truncated(
     assert (code, "it is truncated" in err) == (2, True), err
     assert [one.step for one in shop.world.state.storage.operations] == [OperationStep.FAILED]
     assert shop.n2.uploads == {}
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["volumes/x/import", "volumes/x/export", "volumes/x/undo", "volume-operations/x/archive"],
+)
+def test_only_operators_without_an_application_may_read_or_replace_data(path: str) -> None:
+    [route] = [
+        one
+        for one in ROUTES
+        if (one.method, re.sub(r"{\w+}", "x", one.path)) == ("POST", f"/v1/{path}")
+    ]
+    assert (route.role, route.app_role) == (Role.OPERATOR, None)
 
 
 async def test_import_needs_consent_in_the_api_too(shop: Shop) -> None:
