@@ -42,6 +42,7 @@ SINCE: dict[str, int] = {
     "RecordStandbyRound.deleted": 5,
     "ReportVolumes": 5,
     "SeenVolume": 5,
+    "SetAsideCopy.lost": 5,
     "SetAsideCopy.series": 5,
     "Shutdown": 5,
     "Volume.target": 5,

@@ -31,7 +31,9 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         sources.append((copy.at_ms, f"failover {reference}    uses the standby on {node}"))
     if data.backup is not None:
         sources.append((data.backup.at_ms, f"restore {reference}    uses the backup"))
-    for old in [one for one in state.storage.set_aside if one.name == data.name][-1:]:
+    for old in [one for one in state.storage.set_aside if one.name == data.name and not one.lost][
+        -1:
+    ]:
         node = state.name_of_node(old.node_id)
         sources.append((old.at_ms, f"undo {old.reference}@{node}    uses data that was set aside"))
     return [

@@ -186,6 +186,11 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     def engine_name(self) -> str:
         return engine_name(self.name, self.copy_id)
 
+    @property
+    def lost(self) -> Contents:
+        """Return what the volume should hold if its data is missing, or else ABSENT."""
+        return max(self.contents, Contents.EMPTY) if self.missing_since_ms else Contents.ABSENT
+
 
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A Docker volume that holds old data left over from a move or restore (`replaced_by`).
@@ -202,6 +207,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     is_kept: bool = False
     series: str = ""  # that of the volume whose data this was, if it is known
+    lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
 
     @property
     def expires(self) -> bool:

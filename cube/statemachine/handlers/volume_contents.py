@@ -206,6 +206,7 @@ def _set_aside(draft: Draft, data: VolumeData) -> None:
         name=data.name,
         copy_id=data.copy_id,
         replaced_by=OperationKind.RESTORE,
+        lost=data.lost,
         at_ms=draft.now_ms,
     )
     set_aside(draft, copy)

@@ -507,7 +507,7 @@ def _replace_copy(
     if request.kind is not OperationKind.MOVE:
         new = msgspec.structs.replace(
             new,
-            contents=old.contents if _has_files(draft.base, request) else Contents.ABSENT,
+            contents=_known_contents(draft.base, request, old),
             missing_since_ms=0,
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
         )
@@ -522,18 +522,24 @@ def _replace_copy(
         name=name,
         copy_id=old.copy_id,
         replaced_by=request.kind,
+        lost=old.lost,
         series=old.series if draft.level >= SINCE["SetAsideCopy.series"] else "",
         at_ms=draft.now_ms,
     )
     set_aside(draft, aside)
 
 
-def _has_files(state: ClusterState, request: StartVolumeOperation) -> bool:
-    """Return True for a failover to a copy that must not be empty. Only its total size is known."""
-    standby = state.storage.standby_of(request.source, request.names[0])
-    if request.kind is not OperationKind.FAILOVER or standby is None or standby.copy is None:
-        return False
-    return len(standby.copy.names) == 1 and standby.copy.size_bytes > 0
+def _known_contents(
+    state: ClusterState, request: StartVolumeOperation, old: VolumeData
+) -> Contents:
+    """Return the least that the Docker volume which replaces `old` must hold."""
+    if undone := state.storage.set_aside_with(request.target, request.set_aside).get(old.name):
+        return undone.lost
+    standby = state.storage.standby_of(request.source, old.name)
+    copy = standby.copy if standby and request.kind is OperationKind.FAILOVER else None
+    # Only the total size of a standby's copy is known.
+    has_files = copy is not None and len(copy.names) == 1 and copy.size_bytes > 0
+    return old.contents if has_files else Contents.ABSENT
 
 
 def fail_operations_of(draft: Draft, node: Node) -> None:

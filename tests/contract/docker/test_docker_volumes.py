@@ -15,7 +15,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
 from cube.model.storage.operations import Contents
-from cube.ports.volumes import VolumeStore
+from cube.ports.volumes import VolumeInspector, VolumeStore
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id
 from tests.support.engine_exec import exec_output
@@ -125,6 +125,8 @@ async def test_application_cannot_mount_existing_volume_that_was_not_created_for
 async def test_contents_are_found_with_or_without_access_to_the_engines_directory(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch, is_root: bool
 ) -> None:
+    inspector = rig.driver
+    assert isinstance(inspector, VolumeInspector)
     if not is_root:
         monkeypatch.setattr(contents, "_is_readable", lambda _: False)
     name = f"test-{new_task_id()}"
@@ -141,9 +143,9 @@ async def test_contents_are_found_with_or_without_access_to_the_engines_director
     ):
         command = rig.client.exec_create(started.handle, ["sh", "-c", f"cd /data; {script}"])
         exec_output(rig.client, command["Id"])
-        assert await rig.driver.volume_contents([name]) == {name: expected}, script
+        assert await inspector.volume_contents([name]) == {name: expected}, script
     await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
-    assert await rig.driver.volume_contents([name]) == {name: Contents.HIDDEN}
+    assert await inspector.volume_contents([name]) == {name: Contents.HIDDEN}
     await rig.driver.remove(launch.task_id, keep_logs=False)
     rig.client.remove_volume(name)
-    assert await rig.driver.volume_contents([name]) == {name: Contents.ABSENT}
+    assert await inspector.volume_contents([name]) == {name: Contents.ABSENT}

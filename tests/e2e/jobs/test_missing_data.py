@@ -117,7 +117,8 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
         hosts.wait_for("the task has stopped", lambda: not hosts.tasks("pruned"))
         home = volume(hosts, "pruned")["node_name"]
         with contextlib.closing(connect(hosts.engines[home])) as client:
-            client.prune_containers()
+            for container in client.containers(all=True, filters={"volume": "pruned_data"}):
+                client.remove_container(container["Id"])
             client.remove_volume("pruned_data")
 
         assert "the data of volume pruned_data" in hosts.cube("start", "pruned", code=1).stderr

@@ -8,13 +8,14 @@ from cube.api.errors import Problem
 from cube.api.handlers.storage.lookup import require_plain_default
 from cube.drivers.docker.storage.contents import contents_with
 from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.diagnostics.missing_data import remedies
 from cube.model.job import JobSpec, JobType
-from cube.model.storage.operations import Contents
+from cube.model.storage.operations import Contents, OperationKind, StartVolumeOperation
 from cube.model.volume_contents import Ending, expected_contents, may_have_emptied
 from cube.ports.volumes import VolumeSnapshot
 from tests.support.builders import job
 from tests.support.failovers import MANUAL, StandbyCluster, database
-from tests.support.volume_operations import assign_standby, complete, data_on, record_round
+from tests.support.volume_operations import advance, assign_standby, complete, data_on, record_round
 
 DAY_MS = 86_400_000
 
@@ -137,6 +138,28 @@ def test_failover_expects_files_in_a_copy_that_had_some() -> None:
     home.see(Contents.ABSENT)
     home.fail_over()
     assert expected_contents(home.state, home.node("b"), "data") is Contents.FILLED
+
+
+def test_emptied_copy_is_not_offered_and_is_still_missing_after_an_undo() -> None:
+    home = Home()
+    home.see(Contents.EMPTY)
+    complete(home, "restore", "a", "a")
+    assert not [line for line in remedies(home.state, data_on(home, "a")) if "undo" in line]
+    node = home.node("a")
+    home.do(
+        StartVolumeOperation(
+            id="second",
+            kind=OperationKind.UNDO,
+            names=("data",),
+            source=node,
+            target=node,
+            set_aside="data",
+        )
+    )
+    advance(home, "done", "second")
+    assert data_on(home, "a").engine_name == "data"
+    home.see(Contents.EMPTY)
+    assert home.is_missing
 
 
 def test_restore_protects_a_volume_again_that_was_taken_for_a_spool() -> None:
