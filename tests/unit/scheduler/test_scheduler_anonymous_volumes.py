@@ -411,7 +411,8 @@ def test_paths_with_the_same_name_in_one_report_get_separate_volumes(paths: list
     data = write(cluster, task_of(cluster), *paths)
     assert mounted(cluster) == data
     (found,) = sets_on(cluster.state, task_of(cluster).node_id)
-    complete(cluster, "move", *sorted("ab", key=cluster.where("shop")[0].__ne__), found.names)
+    source = cluster.where("shop")[0]
+    complete(cluster, "move", source, "b" if source == "a" else "a", found.names)
 
 
 @pytest.mark.parametrize("claim", ["running", "unplaced", "removed", "assigned"])
