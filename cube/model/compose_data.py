@@ -151,7 +151,7 @@ def _places_in_job(spec: JobSpec, search: Search, node: Node, volume: ComposeVol
 def _places(state: ClusterState, name: str) -> set[NodeId]:
     """Return the nodes on which the cluster has, or had, a volume of this name."""
     copies = (one for one in state.storage.data.values() if one.name == name and one.must_exist)
-    return {one.node_id for one in (*records_named(state, name), *copies)}
+    return {one.node_id for one in records_named(state, name)} | {one.node_id for one in copies}
 
 
 def _is_new(state: ClusterState, spec: JobSpec, found: Found) -> bool:

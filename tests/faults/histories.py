@@ -253,7 +253,7 @@ class Project:
 
         def is_copied(volume: Json) -> bool:
             at = (volume["standby"] or {}).get("good_until")
-            return bool(at) and seconds(at) >= written_at - 1  # the API rounds down
+            return at is not None and seconds(at) >= written_at - 1  # the API rounds down
 
         wait_for("the standbys are filled", lambda: all(map(is_copied, at_home())), STEP_TIMEOUT_S)
         self._power_off(agent)
@@ -300,7 +300,7 @@ class Project:
             for one in self._records
             if one.kind in ("anonymous", "image", "seeded", "nested", "saved")
             and self._cube[one.service].has_on_disk(one)
-            and (root := self._cube[one.service].root)
+            for root in [self._cube[one.service].root]
         }
         wait_for(
             f"Cube lists {written}",

@@ -158,7 +158,8 @@ async def test_new_volume_goes_to_the_node_of_the_previous_import(
     shop: Shop, names: tuple[str, str], node: str, is_done: bool
 ) -> None:
     (complete if is_done else start)(shop.world, "import", node, node, names[:1])
-    assert (await shop.api.get(f"/v1/volumes/{names[1]}/import"))["target"] == node
+    plan = await shop.api.get(f"/v1/volumes/{names[1]}/import")
+    assert isinstance(plan, dict) and plan["target"] == node
 
 
 @pytest.mark.parametrize(("name", "read"), [("out.tar", bytes), ("out.tgz", gzip.decompress)])

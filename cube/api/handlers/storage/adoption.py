@@ -97,7 +97,7 @@ class ComposeData(NamedTuple):
                 that = f"that answered (not {listed(self.silent, NAMED_MAX)}) " * bool(self.silent)
                 detail = f"no node {that}has the external volume {name}"
                 hint = f"cube volume import {name} DIRECTORY\nor remove external: true"
-            case None:
+            case _:
                 return None
         return Problem("refused", detail, hint=hint)
 
