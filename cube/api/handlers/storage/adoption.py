@@ -61,7 +61,7 @@ class ComposeData(NamedTuple):
     def warnings(self) -> tuple[str, ...]:
         nodes = listed(self.silent, NAMED_MAX)
         unknown = (
-            f"Docker on {nodes} did not answer, so any data that Compose left there is not used"
+            f"Docker on {nodes} did not respond, so any data that Compose left there is not used"
         )
         return (*([unknown] if self.silent else []), *self._lost_host_names())
 

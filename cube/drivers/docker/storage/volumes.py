@@ -51,7 +51,7 @@ def check_copies(client: Client, launch: Launch) -> None:
                 VOLUME_MISSING,
                 f"the data of volume {name} should be in the Docker volume {copy.engine_name}, "
                 f"which {'is empty' if found else 'this node does not have'}; "
-                f"`cube why {launch.job}` says how to get it back",
+                f"`cube why {launch.job}` shows how to get it back",
                 transient=False,
             )
         if copy.must_exist and (users := compose_users(client, copy.engine_name)):
