@@ -41,3 +41,11 @@ def test_cube_keeps_every_record_that_docker_compose_keeps(cluster: Networked) -
 
 def test_records_survive_a_drain_a_restore_and_a_failover(cluster: Networked) -> None:
     check(cluster, "moved", 2, ("variable", *histories.CUBE_STEPS))
+
+
+def test_drain_moves_the_data_that_a_task_first_writes_as_it_stops(cluster: Networked) -> None:
+    redis = histories.Service("s0", ["saved"])
+    project = histories.Project(cluster, "saved", random.Random(1), [redis])
+    project.run(["drain"])
+    assert project.counts["records read back"] == 1
+    project.remove()

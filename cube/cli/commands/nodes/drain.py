@@ -150,7 +150,9 @@ class DrainWatch:
                 waits -= known_unplaced
                 is_placed = not waits or time.monotonic() - emptied_at > PLACEMENT_WAIT_S
                 if self._all_serve(left.moved, successors, at - started_at) and is_placed:
-                    return left
+                    if not (waits and self._volumes and self._volumes.finds_new_volumes()):
+                        return left
+                    emptied_at = None
             elif at - started_at > EXPLAIN_AFTER_S:
                 self._explain(moving.values())
             if moving and self._timeout_s is not None and at - started_at > self._timeout_s:

@@ -60,10 +60,19 @@ class DrainVolumes:
         self.extends_timeout = False
         self._has_hard_limit = has_hard_limit
         self._client = client
-        earlier = client.volume_operations() if self.waiting else []
-        self._finished = {operation.id for operation in earlier if not operation.is_active}
         self._failures: Counter[tuple[str, ...]] = Counter()
+        self._ignore_earlier_moves()
+
+    def _ignore_earlier_moves(self) -> None:
+        earlier = self._client.volume_operations() if self.waiting else []
+        self._finished = {operation.id for operation in earlier if not operation.is_active}
         self._idle_since = time.monotonic()
+
+    def finds_new_volumes(self) -> bool:
+        """Return True if there is more to move, because a task wrote its first data as it stopped."""
+        self.plan = self._client.plan_node(self.plan.node, "drain", "5m")
+        self._ignore_earlier_moves()
+        return bool(self.waiting)
 
     @property
     def waiting(self) -> list[str]:
