@@ -10,6 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
+import shutil
+import subprocess
 from functools import partial
 
 import docker.errors
@@ -18,6 +21,7 @@ from docker.types import IPAMConfig, IPAMPool
 
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK
+from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
 from cube.model.security.privileges import capability
 from cube.model.storage.stored_values import StoredKind, StoredRef
@@ -29,6 +33,7 @@ RESOLV_CONF = "/etc/resolv.conf"
 # the agent restarts. It is then retried, and the next node answers it.
 RESOLVER_OPTIONS = "ndots:0 timeout:2 attempts:3"
 CONFLICT = 409
+COMMAND_TIMEOUT_S = 10
 NO_CONTAINER = "_masked"  # neither a container name nor a host name can start with an underscore
 
 
@@ -46,12 +51,46 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
         if "has active endpoints" not in str(error.explanation).lower():
             raise
         return  # another task has already recreated the network and is using it
+    try:
+        _create(client, launch, network, network.parent)
+    except docker.errors.APIError as error:
+        if "already using parent interface" not in str(error.explanation):
+            raise
+        _create(client, launch, network, _another_name(network.parent))
+
+
+def _another_name(interface: str) -> str:
+    """Give the interface an alternative name that no earlier network can have used.
+
+    The engine never quite removes a network that had lost its parent. When the engine next starts,
+    its hidden record may claim the parent again, and no request can release it.
+    """
+    name = f"cube-{secrets.token_hex(4)}"
+    command = [
+        shutil.which("ip") or "/sbin/ip",
+        "link",
+        "property",
+        "add",
+        "dev",
+        interface,
+        "altname",
+        name,
+    ]
+    try:
+        subprocess.run(command, check=True, capture_output=True, timeout=COMMAND_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError) as error:
+        message = f"the engine has a leftover network on {interface}; reboot this host"
+        raise DriverFailed("network_not_ready", message, transient=True) from error
+    return name
+
+
+def _create(client: Client, launch: Launch, network: LaunchNetwork, parent: str) -> None:
     pool = IPAMPool(subnet=f"{network.gateway.rpartition('.')[0]}.0/24", gateway=network.gateway)
     try:
         client.create_network(
             network.parent,
             "macvlan",
-            {"parent": network.parent, "macvlan_mode": "vepa"},
+            {"parent": parent, "macvlan_mode": "vepa"},
             IPAMConfig(pool_configs=[pool]),
             check_duplicate=True,
             labels={LABEL_CLUSTER: launch.cluster_id, LABEL_NETWORK: network.parent},
