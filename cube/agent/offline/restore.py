@@ -280,7 +280,10 @@ def _create_operator_token(disk: FileDisk, state: ClusterState) -> tuple[Body, .
 
 
 def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
-    """Keep the restored cluster from writing to the repository, since this may be only a drill."""
+    """Keep the restored cluster from writing to the repository, since this may be only a drill.
+
+    A state from 0.3.0 cannot record that, so its level is raised even if it was held.
+    """
     if not state.settings.volumes.repository:
         return ()
     volumes = msgspec.structs.replace(state.settings.volumes, is_read_only=True)

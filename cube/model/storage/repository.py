@@ -1,4 +1,9 @@
-"""The address, password and credentials of the restic repository that holds the backups."""
+"""The address, password and credentials of the restic repository that holds the backups.
+
+The credentials pass an allow-list, so they cannot make restic run a program or read a file. Viewers
+can read the address, so it may not hold a password. For `sftp:`, Cube writes ssh's configuration.
+rclone has too many options for an allow-list, so only its container really confines it.
+"""
 
 from __future__ import annotations
 
