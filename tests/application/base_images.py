@@ -39,6 +39,7 @@ class BaseImage:
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
 MARIADB, SQLITE = "base/mariadb:10", "base/sqlite:3"
+RABBITMQ, CELERY = "base/rabbitmq:3", "base/celery:5"
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
@@ -66,6 +67,15 @@ IMAGES = {
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
     MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
     SQLITE: BaseImage(("sqlite3",)),
+    RABBITMQ: BaseImage(
+        ("rabbitmq-server", "sed", "grep", "hostname", "bash", "netbase"),
+        {
+            "Env": [*ENVIRONMENT, "HOME=/var/lib/rabbitmq", "RABBITMQ_LOGS=-"],
+            "Volumes": {"/var/lib/rabbitmq": {}},
+            "Cmd": ["/usr/lib/rabbitmq/bin/rabbitmq-server"],
+        },
+    ),
+    CELERY: BaseImage(("python3-celery", "python3-redis")),
 }
 
 
