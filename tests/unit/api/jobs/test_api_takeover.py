@@ -143,9 +143,9 @@ async def test_volume_of_an_engine_that_two_nodes_share_counts_once() -> None:
 async def test_node_that_is_down_is_named_in_a_warning_and_not_asked_again_for_a_redeploy() -> None:
     async with cluster([], [DB]) as (api, _):
         api.world.do(c.SetNodeStatus(TERM, api.world.state.node_names["n2"], NodeStatus.DOWN))
-        assert "Docker on n2 did not answer" in str((await post(api, "/v1/jobs", 201))["warnings"])
+        assert "Docker on n2 did not respond" in str((await post(api, "/v1/jobs", 201))["warnings"])
         again = await post(api, "/v1/jobs", 200, SHOP.replace("image: web", "image: web:2"))
-        assert "did not answer" not in str(again["warnings"])
+        assert "did not respond" not in str(again["warnings"])
 
 
 async def test_service_that_is_added_later_is_offered_its_data() -> None:
