@@ -481,7 +481,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "local",
         ),
         "driver_opts": _honoured("a network volume, a bind mount, a tmpfs or a device: see above"),
-        "external": _honoured("the volume's name as it is, without the project's in front"),
+        "external": _honoured("it must exist; its name is not prefixed with the project's"),
         "labels": _noted(_NO_LABELS),
         "name": _honoured("the volume's name, as it is"),
         "x-cube": _honoured(

@@ -175,7 +175,8 @@ def test_purge_of_a_running_job_deletes_its_volume_and_secret(
     (tmp_path / "password").write_text("two")
     cluster.form(2)
     wait_for("the engine answers", lambda: docker_ready(cluster))
-    cluster.run(str(tmp_path / "compose.yaml"))
+    engine.create_volume("purged_external")
+    cluster.run("--yes", str(tmp_path / "compose.yaml"))
     cluster.serving("purged", 1)
     assert "secret purged_password" in cluster.cube("rm", "purged", "--purge", code=2).stderr
     assert "deleted volume purged_data" in cluster.cube("rm", "purged", "--purge", "-y").stderr
