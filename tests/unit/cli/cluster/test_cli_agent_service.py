@@ -227,6 +227,8 @@ def test_install_names_the_package_that_volumes_need(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
-    monkeypatch.setattr(toolbox_image, "find_program", {"restic": Path("libexec/restic")}.get)
+    monkeypatch.setattr(
+        toolbox_image, "find_program", {"restic": Path("libexec/restic"), "tar": Path("tar")}.get
+    )
     service._warn_of_missing_tools(build({}, {}, {}))
     assert capsys.readouterr().err.endswith("apt-get install rsync\n")
