@@ -28,7 +28,6 @@ from cube.model.encoding.saved_state import (
     head_bytes,
 )
 from cube.model.errors import BadConfig, BadPacket, Unavailable
-from cube.model.levels import SINCE
 from cube.model.parsing.addresses import is_loopback, join_address, split_address
 from cube.model.units import format_size, listed, plural
 
@@ -231,6 +230,8 @@ def restore(
     Secrets in FILE are encrypted with the cluster key, which FILE does not include. You therefore
     need a copy of keys.json from one of the nodes.
     """
+    from cube.model.levels import SINCE
+
     _check_source(file, options)
     places = {name: options[name] for name in ("bind", "advertise", "raft")}
     config = _agent_config(
