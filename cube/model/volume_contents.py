@@ -7,7 +7,7 @@ tasks do not mind, and from then on it may be empty:
 
 - They all keep running, and either fill it again or last for EMPTY_RUN_MS.
 - A task that runs to completion leaves it empty, and succeeds.
-- A service is stopped or killed without having failed, and there is no copy to go back to.
+- A service empties it while it is being stopped.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ from cube.model.task import Task
 from cube.model.volume_claims import records_named
 
 EMPTY_RUN_MS = 90_000  # PostgreSQL runs on for up to a minute without its files
-KILLED_RUN_MS = 10_000  # a kill that comes sooner may be a part of the same accident
-_SIGNALLED = (137, 143)  # the exit codes for SIGKILL and SIGTERM
+_STOPPED = (0, 137, 143)  # the exit codes of a clean stop, SIGKILL and SIGTERM
 
 
 def anonymous_volumes(
@@ -180,28 +179,24 @@ def after_seeing(
 
 
 class Ending(msgspec.Struct, frozen=True):
-    """The end of an attempt that the state does not show yet."""
+    """The end of an attempt that the state does not show yet.
+
+    If the node has stopped it, `intact` names the volumes that had their data just before.
+    """
 
     task: Task
     exit_code: int | None
-    was_requested: bool = False
+    intact: frozenset[str] = frozenset()
 
 
-def may_have_emptied(state: ClusterState, data: VolumeData, ending: Ending, now_ms: int) -> bool:
+def may_have_emptied(state: ClusterState, data: VolumeData, ending: Ending) -> bool:
     """Return True if the way in which an attempt ended shows that the volume may be empty."""
     task = ending.task
     if task.ended or not _writes_to(state, task, data.name):
         return False
     if _runs_to_completion(state, task):
         return ending.exit_code == 0
-    if _has_copy(state, data) or task.health is Health.UNHEALTHY:
-        return False
-    since_ms = data.missing_since_ms or now_ms
-    if ending.was_requested:
-        is_unharmed = ending.exit_code in (0, *_SIGNALLED)
-    else:
-        is_unharmed = ending.exit_code in _SIGNALLED and now_ms >= since_ms + KILLED_RUN_MS
-    return is_unharmed and not _has_casualty(state, data, since_ms)
+    return data.name in ending.intact and ending.exit_code in _STOPPED
 
 
 def _has_copy(state: ClusterState, data: VolumeData) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
@@ -17,6 +17,7 @@ from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import MOUNTS_MAX, DriverName
+from cube.model.launch import Observation
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected
@@ -36,7 +37,7 @@ from cube.ports.volumes import VolumeInspector
 
 POLL_S_MIN, POLL_S_MAX = 0.5, 10.0
 POLL_GROWTH = 1.25  # the interval grows by this factor with each look after a task has started
-STOP_DELAY_S_MAX = 3.0  # how long a look may delay the news that an attempt has stopped
+STOP_DELAY_S_MAX = 3.0  # how long a look may delay a stop, or the news of it
 REST_FACTOR = 10  # a look at large volumes is followed by a pause this many times as long
 REST_S_MAX = 60.0
 LEVEL = SINCE[ReportVolumes.__name__]
@@ -94,13 +95,22 @@ class VolumeWatch:
         ]
         await self._look_after(endings)
 
-    async def after_stop(self, task_id: TaskId, exit_code: int | None) -> None:
-        """Report what a task that was asked to stop has left behind, before it can start again."""
+    async def watch_stop(
+        self, task_id: TaskId, stop: Callable[[], Awaitable[Observation]]
+    ) -> Observation:
+        """Stop a task, and examine its volumes before and after, to tell whether it empties them."""
         state = self._states.state
-        if (task := state.tasks.get(task_id)) is not None and mounted_by(state, task):
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
-                ending = Ending(task, exit_code, was_requested=True)
-                await within(STOP_DELAY_S_MAX, self._look_after([ending]))
+        task = state.tasks.get(task_id)
+        if task is None or not (names := mounted_by(state, task)):
+            return await stop()
+        intact: frozenset[str] = frozenset()
+        if await within(STOP_DELAY_S_MAX, self.check(names)):
+            intact = frozenset(names) - {*self._states.state.storage.missing(self._node_id, names)}
+        seen = await stop()
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            ending = Ending(task, seen.exit_code, intact)
+            await within(STOP_DELAY_S_MAX, self._look_after([ending]))
+        return seen
 
     async def _look_after(self, endings: Sequence[Ending]) -> None:
         state = self._states.state
@@ -109,7 +119,7 @@ class VolumeWatch:
             await self._look({one.task.id for one in endings}, names, endings)
 
     async def check(self, names: Container[str]) -> None:
-        """Examine volumes that have just been copied, so that an empty copy does not count."""
+        """Examine these volumes at once, for example so that an empty copy does not count."""
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await self._look((), names, ())
 
@@ -193,7 +203,7 @@ class VolumeWatch:
         found = await driver.volume_contents(engine_names) if records else {}
         changed, now_ms = [], self._clock.now_ms()
         for data in (one for one in records if one.engine_name in found):
-            is_left = any(may_have_emptied(state, data, one, now_ms) for one in endings)
+            is_left = any(may_have_emptied(state, data, one) for one in endings)
             seen = SeenVolume(data.name, data.engine_name, found[data.engine_name], is_left)
             if after_seeing(state, data, seen, now_ms) != data:
                 changed.append(seen)

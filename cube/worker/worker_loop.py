@@ -502,10 +502,13 @@ class WorkerLoop:
                 return await driver.inspect(instruction.task_id, instruction.attempt)
             case do.Stop():
                 slot = self._exec_slot(instruction.task_id)
-                seen = await stop_after_hooks(instruction, driver, self._clock, self._hide, slot)
-                if self._volumes is not None:
-                    await self._volumes.after_stop(seen.task_id, seen.exit_code)
-                    self._queue_assignments(self._states.state)
+                stop = functools.partial(
+                    stop_after_hooks, instruction, driver, self._clock, self._hide, slot
+                )
+                if self._volumes is None:
+                    return await stop()
+                seen = await self._volumes.watch_stop(instruction.task_id, stop)
+                self._queue_assignments(self._states.state)
                 return seen
             case do.Kill():
                 return await driver.stop(instruction.task_id, instruction.attempt, "SIGKILL", 0)

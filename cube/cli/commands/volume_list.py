@@ -265,7 +265,7 @@ def _print_advice(
         note("backups are off. next: cube cluster settings volume_repository=ADDRESS")
     if unowned := sum(not item.claims for item in others):
         verb = "belongs" if unowned == 1 else "belong"
-        note(f"{plural(unowned, 'volume')} {verb} to no job. next: cube volume rm NAME")
+        note(f"{plural(unowned, 'volume')} {verb} to no job. to delete one: cube volume rm NAME")
 
 
 def standby_notes(volumes: Sequence[VolumeView]) -> list[str]:

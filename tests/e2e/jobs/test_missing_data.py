@@ -139,14 +139,20 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
         hosts.cube("cluster", "settings", "volume_repository=off")
 
 
-def test_spool_that_its_task_has_drained_restarts_without_a_warning(hosts: Hosts) -> None:
-    deploy(hosts, "spool", "sleep 3000", {})
-    shell(hosts, "spool", "touch /data/letter")
-    hosts.cube("restart", "spool")  # which records that the volume has files
-    shell(hosts, "spool", "rm /data/letter")
-    hosts.cube("restart", "spool")
-    assert shell(hosts, "spool", "ls /data") == ""
-    assert "spool_data" not in hosts.cube("status").stdout
+def test_restart_is_refused_unless_the_task_empties_its_volume_as_it_stops(hosts: Hosts) -> None:
+    deploy(hosts, "tidy", "trap 'rm /data/*; exit 0' TERM; sleep 3000 & wait", {})
+    shell(hosts, "tidy", "touch /data/scratch")
+    hosts.cube("restart", "tidy")
+    assert shell(hosts, "tidy", "ls /data") == ""
+    assert "tidy_data" not in hosts.cube("status").stdout
+
+    deploy(hosts, "wiped", "sleep 3000", {})
+    shell(hosts, "wiped", "touch /data/rows")
+    hosts.cube("restart", "wiped")  # which records that the volume has files
+    empty_volume(hosts, volume(hosts, "wiped")["node_name"], "wiped_data")
+    assert "the data of volume wiped_data" in hosts.cube("restart", "wiped", code=1).stderr
+    hosts.cube(*remedy(hosts, "wiped", "recover"), "--yes")
+    hosts.serving("wiped", 1)
 
 
 def test_group_on_every_node_notices_a_volume_emptied_while_its_agent_was_down(

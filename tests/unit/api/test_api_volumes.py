@@ -149,7 +149,7 @@ async def test_volume_commands_list_volumes_and_remove_only_unclaimed_ones() -> 
             ["old", "n1", "–", "–"],
         ]
         assert "n2 is down; its disk was not read" in notes
-        assert "1 volume belongs to no job. next: cube volume rm NAME" in notes
+        assert "1 volume belongs to no job. to delete one: cube volume rm NAME" in notes
         assert (await cube(api, "volume", "ls", "-o", "name"))[1].split() == ["data", "old"]
         code, _, err = await cube(api, "volume", "rm", "data")
         assert (code, "belongs to shop.db.0" in err) == (5, True)

@@ -31,7 +31,7 @@ class Home(StandbyCluster):
 
     def see(self, contents: Contents, ending: Ending | None = None) -> None:
         data = data_on(self, "a")
-        is_left = ending is not None and may_have_emptied(self.state, data, ending, self.now_ms)
+        is_left = ending is not None and may_have_emptied(self.state, data, ending)
         seen = SeenVolume("data", data.engine_name, contents, is_left)
         self.do(ReportVolumes(self.node("a"), seen=(seen,)))
 
@@ -54,26 +54,28 @@ def test_contents_ignore_what_a_crash_leaves_behind(names: list[str], expected: 
 
 
 @pytest.mark.parametrize(
-    ("exit_code", "was_requested", "after_s", "has_copy", "is_missing"),
+    ("exit_code", "was_intact", "after_s", "has_copy", "is_missing"),
     [
-        pytest.param(0, True, 0, False, False, id="spool is restarted"),
-        pytest.param(137, True, 0, False, False, id="spool ignores its stop signal"),
-        pytest.param(137, False, 20, False, False, id="spool is killed later"),
+        pytest.param(0, True, 0, False, False, id="cleans up as it stops"),
+        pytest.param(143, True, 0, True, False, id="cleans up, and has a standby"),
+        pytest.param(0, True, 1, False, False, id="is seen to clean up as it stops"),
+        pytest.param(0, False, 1, False, True, id="emptied before a restart"),
+        pytest.param(137, False, 20, False, True, id="killed later"),
         pytest.param(137, False, 0, False, True, id="killed at once"),
         pytest.param(1, False, 20, False, True, id="database crashes"),
         pytest.param(0, False, 59, False, True, id="PostgreSQL gives up"),
         pytest.param(1, True, 0, False, True, id="database cannot stop in order"),
-        pytest.param(0, True, 0, True, True, id="the standby has the data"),
     ],
 )
 def test_end_of_a_service_decides_whether_its_emptied_volume_is_missing(
-    exit_code: int, was_requested: bool, after_s: int, has_copy: bool, is_missing: bool
+    exit_code: int, was_intact: bool, after_s: int, has_copy: bool, is_missing: bool
 ) -> None:
     home = Home(has_copy=has_copy)
     if after_s:
         home.see(Contents.EMPTY)
         home.now_ms += after_s * 1000
-    home.see(Contents.EMPTY, Ending(home.live("db")[0], exit_code, was_requested))
+    intact = frozenset(["data"] if was_intact else [])
+    home.see(Contents.EMPTY, Ending(home.live("db")[0], exit_code, intact))
     assert home.is_missing == is_missing
 
 
@@ -164,7 +166,7 @@ def test_emptied_copy_is_not_offered_and_is_still_missing_after_an_undo() -> Non
 
 def test_restore_protects_a_volume_again_that_was_taken_for_a_spool() -> None:
     home = Home()
-    home.see(Contents.EMPTY, Ending(home.live("db")[0], 0, was_requested=True))
+    home.see(Contents.EMPTY, Ending(home.live("db")[0], 0, frozenset(["data"])))
     complete(home, "restore", "a", "a")
     home.see(Contents.FILLED)
     home.see(Contents.EMPTY)
