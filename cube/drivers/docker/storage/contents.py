@@ -109,15 +109,28 @@ def anonymous_volumes(
         for found in containers.listing(client, node_labels)
         if found.task_id in task_ids and not found.is_unstarted
     }
-    volumes: dict[TaskId, list[AnonymousVolume]] = {task_id: [] for task_id in newest}
+    volumes: dict[TaskId, list[AnonymousVolume]] = {}
     for task_id, found in newest.items():
-        if found.has_volumes and (inspected := containers.inspect(client, found.id)):
-            volumes[task_id] = [
+        if not found.has_volumes:
+            volumes[task_id] = []
+        elif inspected := _inspect_started(client, found.id):
+            own = [
                 AnonymousVolume(target, name, is_written(client, inspected, name))
                 for target, name in sorted(anonymous_mounts(inspected).items())
                 if not node_labels.is_adopted(name)
             ]
+            # A volume that is being deleted with its container looks changed.
+            if not any(one.is_written for one in own) or _inspect_started(client, found.id):
+                volumes[task_id] = own
     return volumes
+
+
+def _inspect_started(client: Client, container_id: str) -> Raw | None:
+    """Inspect a container, unless it has never started or is being removed."""
+    inspected = containers.inspect(client, container_id)
+    if inspected is None or inspected["State"]["Status"] in ("removing", "dead"):
+        return None
+    return inspected if time_ns(inspected["State"]["StartedAt"]) else None
 
 
 def is_written(client: Client, inspected: Raw, name: str) -> bool:
