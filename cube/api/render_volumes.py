@@ -116,7 +116,7 @@ def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
         reference=copy.reference,
         volume=copy.name,
         node_name=state.name_of_node(copy.node_id),
-        replaced_by=copy.replaced_by.value,
+        replaced_by="replacement" if copy.is_stray else copy.replaced_by.value,
         at=rfc3339(copy.at_ms),
         expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
     )

@@ -115,6 +115,12 @@ def plan_takeover(
     return Takeover(tuple(offers), absent=absent)
 
 
+def new_volumes(state: ClusterState, search: Search, takeover: Takeover) -> tuple[str, ...]:
+    """Return the named volumes for which neither the cluster nor Docker Compose has any data."""
+    names = search.names - {one.name for one in takeover.offers}
+    return tuple(sorted(name for name in names if not _places(state, name)))
+
+
 def _mounted(spec: JobSpec, group: str) -> set[str]:
     return {one.source for one in spec.groups[group].mounts if one.type is MountType.VOLUME}
 

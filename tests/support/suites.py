@@ -76,6 +76,15 @@ FEATURES = {
     "keeping data": (
         "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_adopts_the_volume_of_a_running_task"
     ),
+    "missing data": (
+        "tests/e2e/jobs/test_missing_data.py::test_restart_is_refused_unless_the_task_empties_its_volume_as_it_stops"
+    ),
+    "import and export": (
+        "tests/e2e/jobs/test_volume_archives.py::test_imported_directory_reaches_the_job_and_is_exported_unchanged"
+    ),
+    "taking over Docker Compose's data": (
+        "tests/faults/test_compose_takeover.py::test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged"
+    ),
     "standbys and failover": "tests/faults/test_volume_failovers.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (

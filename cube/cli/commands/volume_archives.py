@@ -99,7 +99,8 @@ def volume_export(settings: Settings, name: str, path: str, yes: bool) -> None:
     """Copy a volume to a new directory, a .tar or .tar.gz file, or - for standard output.
 
     The tasks are frozen briefly, so that the copy is of one instant. An archive always keeps the
-    files' owners; a directory keeps them if you are root. VOLUME may be data that was set aside.
+    files' owners; a directory keeps them if you are root. Device files are left out.
+    VOLUME may be data that was set aside.
     """
     try:
         _check_destination(name, path, yes=yes)

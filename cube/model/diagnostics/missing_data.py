@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState
 from cube.model.failovers import usable_copy
-from cube.model.storage.operations import VolumeData
+from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
 from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
@@ -31,9 +31,8 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         sources.append((copy.at_ms, f"failover {reference}    uses the standby on {node}"))
     if data.backup is not None:
         sources.append((data.backup.at_ms, f"restore {reference}    uses the backup"))
-    for old in [one for one in state.storage.set_aside if one.name == data.name and not one.lost][
-        -1:
-    ]:
+    earlier = [one for one in state.storage.set_aside if one.name == data.name and not one.lost]
+    for old in earlier[-1:]:
         node = state.name_of_node(old.node_id)
         sources.append((old.at_ms, f"undo {old.reference}@{node}    uses data that was set aside"))
     return [
@@ -43,6 +42,7 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         ),
         f"cube volume import {reference} PATH    uses a copy of your own",
         f"cube volume recover {reference} --empty    starts afresh",
+        "if the tasks empty this volume themselves, mark their service as disposable",
     ]
 
 
@@ -67,7 +67,7 @@ def missing_everywhere(state: ClusterState) -> list[Volume]:
 
 
 def missing_data_warnings(state: ClusterState) -> list[str]:
-    """Return a warning for each job's volume whose data is missing."""
+    """Return a warning for each job's volume whose data is missing, or was left behind."""
     everywhere = missing_everywhere(state)
     warnings = {
         f"{describe_missing(state, data)}; see cube why {record.job}"
@@ -76,4 +76,14 @@ def missing_data_warnings(state: ClusterState) -> list[str]:
         for record in (*records_named(state, data.name), *everywhere)
         if (record.node_id, record.name) == (data.node_id, data.name) and not record.is_retired
     }
-    return sorted(warnings)[:WARNINGS_MAX]
+    strays = (one for one in state.storage.set_aside if one.is_stray and one.node_id in state.nodes)
+    return [*sorted(warnings), *(_describe_stray(state, one) for one in strays)][:WARNINGS_MAX]
+
+
+def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> str:
+    node = state.name_of_node(copy.node_id)
+    return (
+        f"a task was replaced without the data that it wrote to {copy.name}, which was set aside on "
+        f"{node} at {format_time(copy.at_ms)}; read it with cube volume export {copy.reference} "
+        f"PATH, or delete it with cube volume rm {copy.reference} --node {node}"
+    )

@@ -218,6 +218,11 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
         return engine_name(self.name, self.copy_id)
 
     @property
+    def is_stray(self) -> bool:
+        """Return True for an anonymous volume that a task wrote to, but its slot never used."""
+        return self.copy_id.startswith(ADOPTED) and not (self.series or self.lost)
+
+    @property
     def reference(self) -> str:
         """Return the name by which users refer to this copy. It always differs from `name`."""
         if self.engine_name == self.name:

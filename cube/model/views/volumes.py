@@ -207,7 +207,7 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume's previous data, which a move, restore or failover (`replaced_by`) left on a node.
+    """A volume's previous data, which an operation or a task's replacement (`replaced_by`) left.
 
     `name` is its name in the container engine. `reference` is the name to use when removing it.
     `expires_at` is null if the data is kept until it is removed on request.
@@ -332,11 +332,15 @@ class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TakeoverView(msgspec.Struct, frozen=True, kw_only=True):
-    """The data from Docker Compose that a job needs. Send `volumes` as `adopt` to take it over."""
+    """The data from Docker Compose that a job needs. Send `volumes` as `adopt` to take it over.
+
+    `unchecked` names the job's new volumes that a node which did not respond may have.
+    """
 
     volumes: tuple[str, ...] = ()
     sentences: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
 
 
 class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):

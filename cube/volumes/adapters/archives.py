@@ -43,7 +43,13 @@ tar --version 2>/dev/null | grep -q GNU || exit {_NOT_GNU}
 printf '%s%3d' "$0" $?
 cat >/dev/null
 """
-_PACK = f"{_TAR} -c --sparse --format=posix --warning=no-file-ignored . </dev/null"
+# Device files are left out, because they would open the disks of whoever unpacks the archive. If
+# find fails, tar is given a name that cannot exist, so that it fails too.
+_PACK = f"""
+cd {_DATA} || exit
+(find . ! -type b ! -type c -print0 || printf '%s\\0' "$0") |
+    {_TAR} -c --sparse --format=posix --warning=no-file-ignored --null --no-recursion -T -
+"""
 # tar takes any block of zeros for the end, and accepts an archive that breaks off between two
 # files. --ignore-zeros and --block-number reveal both. If the archive has no entry for the volume's
 # own directory, that gets the owner of the first file, so that a task can write to it.

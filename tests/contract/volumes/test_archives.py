@@ -56,9 +56,11 @@ async def test_packed_and_unpacked_volume_keeps_every_property_of_its_files(
     (root / "holes").write_bytes(b"start")
     os.truncate(root / "holes", HOLE_BYTES)
     plant_odd_files(root)
-    (root / "device").unlink()
     async with pack(node.toolbox, volume) as chunks:
         data = b"".join([chunk async for chunk in chunks])
+    times = root.stat()
+    (root / "device").unlink()  # the one thing that an archive must not have
+    os.utime(root, ns=(times.st_atime_ns, times.st_mtime_ns))
 
     assert len(data) < HOLE_BYTES / 100
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:

@@ -10,6 +10,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, WrittenVolume
 from cube.model.deployment import DeploymentAction
+from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.job import (
     DockerOptions,
     DriverName,
@@ -351,6 +352,8 @@ def test_data_of_a_returning_task_is_set_aside_if_the_slot_has_carried_on() -> N
     cluster.down(home, NodeStatus.READY)
     late = write(cluster, old)
     assert (task_of(cluster), mounted(cluster), set_aside(cluster)) == (new, {}, [late["/data"]])
+    [warning] = missing_data_warnings(cluster.state)
+    assert f"set aside on {home}" in warning and "cube volume export" in warning
 
 
 def test_data_of_a_returning_task_is_kept_if_its_job_was_stopped_meanwhile() -> None:

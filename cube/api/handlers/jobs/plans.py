@@ -99,7 +99,12 @@ async def plan_takeover(call: Call) -> Reply[TakeoverView]:
     data = await adoption.find_compose_data(call, read.spec, read.project)
     adoption.check_takeover(call, data)
     return call.json(
-        TakeoverView(volumes=data.names, sentences=data.sentences, warnings=data.warnings)
+        TakeoverView(
+            volumes=data.names,
+            sentences=data.sentences,
+            warnings=data.warnings,
+            unchecked=data.unchecked,
+        )
     )
 
 

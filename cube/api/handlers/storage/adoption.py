@@ -23,7 +23,14 @@ from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import find_node
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
-from cube.model.compose_data import Search, Takeover, Trouble, plan_takeover, search_for
+from cube.model.compose_data import (
+    Search,
+    Takeover,
+    Trouble,
+    new_volumes,
+    plan_takeover,
+    search_for,
+)
 from cube.model.errors import VolumeFailed
 from cube.model.ids import CommandId, NodeId
 from cube.model.job import DriverName, JobSpec
@@ -42,11 +49,15 @@ START_EMPTY = "the same command with --project NAME    to start empty, as anothe
 
 
 class ComposeData(NamedTuple):
-    """What the nodes have for a job. `silent` names those that did not answer."""
+    """What the nodes have for a job. `silent` names those that did not answer.
+
+    `unchecked` names the volumes that would start empty although such a node may have them.
+    """
 
     spec: JobSpec
     takeover: Takeover = Takeover()
     silent: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -148,7 +159,8 @@ async def find_compose_data(call: Call, spec: JobSpec, project: str) -> ComposeD
     await asyncio.gather(*map(ask, asked))
     silent = tuple(sorted(node.name for node in nodes if node.id not in listings))
     takeover = plan_takeover(call.api.cluster.state(), spec, search, listings)
-    return ComposeData(spec, takeover, silent)
+    unchecked = new_volumes(state, search, takeover) if len(listings) < len(asked) else ()
+    return ComposeData(spec, takeover, silent, unchecked)
 
 
 def _letters(name: str) -> str:

@@ -82,7 +82,7 @@ def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
         for copy in state.storage.set_aside
         if copy.name == data.name
         and copy.replaced_by is not OperationKind.MOVE
-        and not _is_from_standby(copy)
+        and not (copy.lost or _is_from_standby(copy))
         and (is_only or copy.series == data.series)
     ]
     if not copies:

@@ -216,6 +216,14 @@ def ask_for_compose_data(
         if problem.code not in ("no_route", "method_not_allowed"):  # as older releases answer
             raise
         return ()
+    if found.unchecked:
+        hint = f"cube node ls    and bring the node back\n{again}    if it has none of this data"
+        confirm(
+            f"start with empty volumes: {', '.join(found.unchecked)}",
+            found.warnings,
+            yes=yes,
+            hint=hint,
+        )
     if found.volumes:
         hint = (
             f"{again}    to use the data\n"

@@ -181,7 +181,7 @@ async def test_application_learns_nothing_about_the_volumes_of_other_projects() 
     async with cluster([], [DB, CACHE], tokens=True) as (api, _):
         api.world.do(msgspec.structs.replace(create_token(TokenRole.DEPLOYER), app="blog"))
         offer = await post(api, "/v1/jobs/takeover", 200, **bearer(IDS["deployer"]))
-        assert offer == {"volumes": [], "sentences": [], "warnings": []}
+        assert offer == {"volumes": [], "sentences": [], "warnings": [], "unchecked": []}
 
 
 async def test_run_without_a_terminal_stores_nothing_until_it_is_given_yes(tmp_path: Path) -> None:
@@ -196,3 +196,15 @@ async def test_run_without_a_terminal_stores_nothing_until_it_is_given_yes(tmp_p
         assert 'set hostname: "0123456789ab"' in done.err
         done = await cube(api, "run", "--detach", "--yes", "compose.yaml", cwd=tmp_path, KEY="k")
         assert (done.code, adopted(api)) == (0, {("n2", "shop_db")})
+
+
+async def test_run_asks_before_it_creates_a_volume_that_a_dead_node_may_have(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "compose.yaml").write_text(SHOP)
+    async with cluster([], [DB]) as (api, _):
+        api.world.do(c.SetNodeStatus(TERM, api.world.state.node_names["n2"], NodeStatus.DOWN))
+        done = await cube(api, "run", "--detach", "compose.yaml", cwd=tmp_path)
+        assert (done.code, api.world.state.job_named("shop")) == (2, None)
+        assert "start with empty volumes: shop_db" in done.err and "Docker on n2" in done.err
+        assert (await cube(api, "run", "--detach", "--yes", "compose.yaml", cwd=tmp_path)).code == 0
