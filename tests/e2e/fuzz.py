@@ -31,6 +31,8 @@ from schemathesis.specs.openapi.checks import (
 
 from tests.e2e.harness import TestCluster, wait_for
 
+schemathesis.serializer.alias("application/x-tar", "application/octet-stream")
+
 ROLES = ("nobody", "viewer", "deployer", "operator")
 TRANSIENT_STATUSES = {503, 504, 507}  # the only 5xx statuses that a request may cause
 REQUEST_TIMEOUT_S = 30.0
