@@ -163,7 +163,9 @@ class Project:
 
         def left() -> list[str]:
             volumes = (self._ask(host, lambda client: client.volumes()) for host in CUBE_HOSTS)
-            return [one["Name"] for listed in volumes for one in listed["Volumes"] or ()]
+            names = (one["Name"] for listed in volumes for one in listed["Volumes"] or ())
+            # A staging copy that an engine's restart has left behind is deleted only later.
+            return [name for name in names if not name.startswith("cube-staging-")]
 
         with contextlib.suppress(AssertionError):
             wait_for("the volumes are deleted", lambda: not left())
