@@ -13,8 +13,10 @@ from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from cube.model.storage.stored_values import StoredKind
+from cube.model.views.volumes import ComposeVolume
 from tests.dashboard import sample
 from tests.dashboard.test_dashboard import expect_headline, node_for, open_dashboard
+from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.support.builders import TERM
 
 pytestmark = [pytest.mark.root]
@@ -49,8 +51,10 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         await page.get_by_label("Job name").fill("wiki")
         await show.click()
         await expect(plan).to_contain_text("wiki is new")
-        await expect(plan.get_by_label("Warnings")).to_contain_text("volumes.old")
+        await expect(plan.get_by_label("Warnings")).to_contain_text("has the external volume old")
         assert world.state.job_named("wiki") is None
+        existing = ComposeVolume(name="old", can_be_adopted=False)
+        api.shared.volumes = FakeLocalVolumes(left_by_compose=[existing])
         await deploy.click()
         await expect_headline(page, "wiki")
         (task,) = world.assign("wiki", "db", [0], "off-1")
