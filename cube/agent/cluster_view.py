@@ -19,6 +19,7 @@ from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
 from cube.images.core.blob_placement import disk_full_warning
 from cube.manager.dry_run import Foreseeable, dry_run
+from cube.manager.forecast import forecast
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
@@ -28,6 +29,7 @@ from cube.model.commands import Body
 from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
@@ -359,6 +361,13 @@ class ClusterView:
         now_ms = self.node.leader_clock.now_ms()
         async with self._planning_lock:
             return await asyncio.to_thread(dry_run, state, now_ms, body)
+
+    async def forecast(
+        self, state: ClusterState, surroundings: Surroundings, only: NodeId | None = None
+    ) -> Forecast:
+        # The API limits how many run at once. With the lock, a long one would delay deploys.
+        now_ms = self.node.leader_clock.now_ms()
+        return await asyncio.to_thread(forecast, state, now_ms, surroundings, only)
 
     def leader_http(self) -> str | None:
         return None if self._node is None else self._node.leader_http()

@@ -80,6 +80,7 @@ async def _session(app: web.Application) -> AsyncIterator[None]:
     async with aiohttp.ClientSession(connector=connector, auto_decompress=False) as session:
         api.session = session
         yield
+        await api.forecasts.close()
         api.session = None
 
 

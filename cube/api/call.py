@@ -21,6 +21,7 @@ from aiohttp import ClientSession, web
 import cube
 from cube.api.errors import Problem, did_you_mean, refused
 from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, FairQueue
+from cube.api.limits.latest import Latest
 from cube.api.limits.shares import Lane, Shares
 from cube.api.limits.tool_slots import ToolSlots
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
@@ -37,6 +38,7 @@ from cube.api.slots import JobSlots, SlotsOfJobs, slots_of_job_fast
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
 from cube.model.derived import Derived
+from cube.model.diagnostics.forecast import Forecast
 from cube.model.ids import CommandId
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
@@ -227,6 +229,7 @@ class Api:
         self.scheme = "https" if access.node_tls is not None else "http"
         self.reading = FairQueue(READING_BYTES_MAX)
         self.plan_queue = FairQueue(QUEUED_PLANS_MAX)
+        self.forecasts: Latest[Forecast] = Latest(clock)
         self.slots = SlotsOfJobs()
         self.rendered = RenderedTasks()
         self.nodes_in_order = Derived(nodes_in_order)

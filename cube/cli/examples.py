@@ -51,6 +51,7 @@ EXAMPLES: dict[str, str] = {
         cube plan shop.toml  # what would `cube run shop.toml` do?
         cube plan drain n2  # where would the tasks of n2 go?
         cube plan lose n2  # and if it failed now?
+        cube plan lose  # what happens if any one host dies?
         """,
     "status": """
         cube status  # the cluster, and what needs attention

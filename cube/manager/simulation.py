@@ -6,7 +6,8 @@ is just a reference and has no effect on the real cluster.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import Self
 
 import msgspec
 
@@ -72,9 +73,9 @@ class Simulation:
         # tasks whose nodes may need to send a report
         self._awaiting_report = _tasks_awaiting_report(state)
 
-    def fork(self) -> Simulation:
+    def fork(self) -> Self:
         """Return an independent copy of the simulation."""
-        other = Simulation.__new__(Simulation)
+        other = type(self).__new__(type(self))
         other.__dict__.update(self.__dict__)
         other.touched, other._awaiting_report = set(self.touched), set(self._awaiting_report)
         other.halted = dict(self.halted)
@@ -134,7 +135,9 @@ class Simulation:
     def _plan(self) -> bool:
         """Apply the scheduler's next plan. Return False if there is nothing to do now."""
         seed = f"dry-run/{self._number}"
-        plan = self._scheduler.plan(self.state, self.now_ms, self.state.term, seed)
+        plan = self._scheduler.plan(
+            self.state, self.now_ms, self.state.term, seed, self._silent_ms()
+        )
         self._wake_at_ms = plan.wake_at_ms
         if plan.command is None:
             return False
@@ -149,6 +152,10 @@ class Simulation:
         if self._placed > TASKS_MAX:
             self.cut = f"more than {TASKS_MAX} tasks are placed; the others are not foreseen"
         return True
+
+    def _silent_ms(self) -> Mapping[NodeId, int] | None:
+        """Return the leader's measure of each down node's silence, or None to use the state's."""
+        return None
 
     def _without_failures(self, plan: c.ApplyPlan) -> c.ApplyPlan | None:
         """Return the plan without its rollout failures, or None if nothing else remains.
@@ -197,8 +204,7 @@ class Simulation:
             node = None if task is None else nodes.get(task.node_id)
             if task is None or node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
                 continue
-            report = _report_of(task) or self._completed_run(task)
-            if report is not None:
+            if (report := self._report(task)) is not None:
                 reports.setdefault(node.id, []).append(report)
         self._awaiting_report.clear()
         for node_id, items in sorted(reports.items()):
@@ -206,6 +212,9 @@ class Simulation:
                 part = tuple(items[first : first + c.REPORTS_MAX])
                 self.do(c.ReportTasks(node_id, part))
         return bool(reports)
+
+    def _report(self, task: Task) -> c.TaskReport | None:
+        return _report_of(task) or self._completed_run(task)
 
     def _move_volumes(self) -> bool:
         """Start or finish one volume move off a draining node. Return False if none remain."""

@@ -5,7 +5,7 @@ The agent implements these interfaces, and tests replace them with fakes.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -23,6 +23,7 @@ from cube.model.commands import (
 )
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
 from cube.model.findings import Topic
@@ -250,6 +251,12 @@ class Cluster(Protocol):
         """
         ...
 
+    async def forecast(
+        self, state: ClusterState, surroundings: Surroundings, only: NodeId | None = None
+    ) -> Forecast:
+        """Predict the effects of losing each host, or `only` that one, off the event loop."""
+        ...
+
 
 def not_ready(cluster: Cluster) -> str | None:
     """Return the reason why this node is not ready, or None if it is ready."""
@@ -334,6 +341,13 @@ class LocalTasks(Protocol):
         `secret` names the secret that holds the registry credentials; if it is empty, the host's
         credentials are used. If `is_anonymous` is True, no credentials are used. Raise DriverFailed
         on failure.
+        """
+        ...
+
+    async def absent(self, needs: Collection[str]) -> list[str]:
+        """Return those of the images and absolute paths that this node does not have.
+
+        Raise DriverFailed on failure.
         """
         ...
 

@@ -76,6 +76,11 @@ def heartbeat_stretch_of(state: ClusterState, node_id: NodeId) -> int:
     return stretch
 
 
+def is_mass_failure(failing: int, registered: int) -> bool:
+    """Return True if this many failures within BRAKE_WINDOW_MS keep nodes from being declared down."""
+    return failing >= BRAKE_NODES_MIN and failing * 2 > registered
+
+
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
     """Return the nodes that are unresponsive but were not declared down, sorted by name.
 
@@ -292,7 +297,7 @@ class Liveness:
         )
         recent = set(self._downed_ms) | {node_id for node_id, _, _ in down}
         brake: str | None = None
-        if down and len(recent) >= BRAKE_NODES_MIN and len(recent) * 2 > registered:
+        if down and is_mass_failure(len(recent), registered):
             names = ", ".join(nodes[node_id].name for node_id, _, _ in down[:5])
             brake = (
                 f"{len(recent)} of {registered} nodes would be down within "

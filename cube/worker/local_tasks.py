@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
 from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
+from cube.model.images.references import canonical, digest_in
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.sessions import ExecCaller, ExecOrder
@@ -225,6 +227,22 @@ class DriverTasks:
                 return await driver.digest_of(image, login, is_anonymous=is_anonymous)
         raise DriverFailed("no_driver", "this node has no driver that runs images", transient=False)
 
+    async def absent(self, needs: Collection[str]) -> list[str]:
+        paths = {one for one in needs if one.startswith("/")}
+        images = set(needs) - paths
+        present: set[str] = set()
+        for driver in self._drivers.values():
+            if images and isinstance(driver, ImageStore):
+                names = (name for image in await driver.images() for name in image.names)
+                present.update(digest_in(name) or canonical(name) for name in names)
+        # A driver falls back to the tag if the digest is not to be had.
+        found = [
+            image
+            for image in images
+            if present.isdisjoint((digest_in(image), canonical(image.partition("@")[0])))
+        ]
+        return found + await asyncio.to_thread(lambda: list(filter(_is_missing, paths)))
+
     async def volume_names(self) -> list[str]:
         found: set[str] = set()
         for store in self._stores():
@@ -250,3 +268,11 @@ class DriverTasks:
                 "no_driver", f"this node has no {task.driver} driver", transient=False
             )
         return driver
+
+
+def _is_missing(path: str) -> bool:
+    try:
+        os.stat(path)
+    except OSError as error:  # the engine may be allowed to look where the agent is not
+        return isinstance(error, FileNotFoundError)
+    return False

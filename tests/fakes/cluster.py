@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 
 from cube.drivers.listeners import SocketEndpoint
 from cube.manager.dry_run import Foreseeable, dry_run
+from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
 from cube.model.findings import Topic
@@ -241,6 +243,11 @@ class FakeCluster:
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         return dry_run(state, state.now_ms, body)
 
+    async def forecast(
+        self, state: ClusterState, surroundings: Surroundings, only: NodeId | None = None
+    ) -> Forecast:
+        return forecast(state, state.now_ms, surroundings, only)
+
 
 class FakeLocalTasks:
     """A fake of a node's local tasks, with scripted output.
@@ -257,6 +264,7 @@ class FakeLocalTasks:
         self.failure: CubeError | None = None
         self.followers = 0
         self.volumes: dict[str, bool] = {}
+        self.lacks: set[str] = set()  # images and host paths
         # Maps each image name to its registry digest. Images that are not listed fail to resolve.
         self.tags: dict[str, str] = {}
         self.tags_asked: list[tuple[str, str, bool]] = []
@@ -274,6 +282,9 @@ class FakeLocalTasks:
         if image not in self.tags:
             raise DriverFailed("pull_failed", "its registry is not responding", transient=True)
         return self.tags[image]
+
+    async def absent(self, needs: Collection[str]) -> list[str]:
+        return sorted(self.lacks.intersection(needs))
 
     async def volume_names(self) -> list[str]:
         if self.failure is not None:

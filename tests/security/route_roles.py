@@ -64,6 +64,8 @@ POST /v1/nodes/{node}/plan
 POST /v1/sign-in/codes
 GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc
+GET /v1/nodes/{node}/absent
+GET /v1/forecast
 GET /v1/nodes/{node}/compose-volumes
 GET /v1/volumes
 GET /v1/nodes/{node}/volume-space

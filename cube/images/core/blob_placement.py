@@ -117,6 +117,20 @@ def _weight(digest: str, node: NodeId) -> tuple[bytes, NodeId]:
     return hashlib.blake2b(f"{digest} {node}".encode(), digest_size=8).digest(), node
 
 
+def sole_copies(state: ClusterState) -> frozenset[tuple[str, NodeId]]:
+    """Return (digest, node) for each image of which a blob can be fetched only from that node."""
+    holders, up = places(state), {node.id for node in responding(state)}
+    if len(holders) >= COPIES and up.issuperset(holders):
+        return frozenset()
+    return frozenset(
+        (image.digest, min(left))
+        for repository in state.repositories.values()
+        for image in repository.images
+        for blob in image.blobs
+        if len(left := up.intersection(ranked(blob.digest, holders)[:COPIES])) == 1
+    )
+
+
 def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
     """Return True if node `me` is one of the nodes that should store the blob.
 

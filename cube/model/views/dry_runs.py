@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.views.forecast import HostForecastView
 from cube.model.views.why import ExplanationView
 
 
@@ -112,7 +113,7 @@ class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted result of an action on a node.
 
     `fits` is true if every task that must leave the node can be placed. `jobs` lists the affected
-    jobs. For a drain, `volumes` lists the node's volumes.
+    jobs. For a drain, `volumes` lists the node's volumes. For a loss, `forecast` has each job's fate.
     """
 
     node: str
@@ -122,3 +123,4 @@ class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     cut: str
     index: int
     volumes: tuple[VolumeSetView, ...] = ()
+    forecast: HostForecastView | None = None

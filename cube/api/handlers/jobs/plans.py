@@ -8,7 +8,7 @@ request them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -16,6 +16,7 @@ from cube.api import render
 from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
+from cube.api.handlers.forecast import surroundings
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.jobs import COMPOSE, origin_of, read_job
 from cube.api.handlers.storage import adoption
@@ -29,7 +30,6 @@ from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
-from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.anonymous import abandoned_data
@@ -228,38 +228,50 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
     body, _ = await read_json(call, NodePlanBody)
     if body.action not in ACTIONS:
         raise invalid("action", f"must be one of {', '.join(ACTIONS)}")
-    command: commands.SetNodeStatus | commands.SetDrain
-    if body.action == "lose":
-        reason = "as if it were lost"
-        command = commands.SetNodeStatus(call.state.term, node.id, NodeStatus.DOWN, reason)
-    else:
-        try:
-            deadline_ms = parse_duration_ms(body.deadline)
-        except ValueError as error:
-            raise invalid("deadline", str(error)) from None
-        command = commands.SetDrain(node.id, deadline_ms)
     state = call.state
-    return await _dry_run_reply(
-        call, state, command, lambda found: _node_plan(state, node, body.action, found)
-    )
+    if body.action == "lose":
+        return await _plan_loss(call, state, node)
+    try:
+        deadline_ms = parse_duration_ms(body.deadline)
+    except ValueError as error:
+        raise invalid("deadline", str(error)) from None
+
+    def view(found: DryRun) -> NodePlanView:
+        plan = _node_plan(state, node, body.action, found.jobs, found.cut)
+        return msgspec.structs.replace(plan, volumes=drained_volumes(state, node))
+
+    return await _dry_run_reply(call, state, commands.SetDrain(node.id, deadline_ms), view)
 
 
-def _node_plan(state: ClusterState, node: Node, action: str, found: DryRun) -> NodePlanView:
+async def _plan_loss(call: Call, state: ClusterState, node: Node) -> Reply[NodePlanView]:
+    async with call.api.plan_queue.turn(call.actor):
+        found = await call.api.cluster.forecast(state, await surroundings(call, state), node.id)
+        cut = "stopped: it takes too long to foresee the rest" if found.unchecked else ""
+        host = next(iter(found.hosts), None)
+        plan = await asyncio.to_thread(_node_plan, state, node, "lose", found.effects, cut)
+    if host is not None and not host.keeps_quorum:
+        is_idle = not any(task.live for task in state.tasks_of_node(node.id))
+        plan = msgspec.structs.replace(plan, fits=is_idle)
+    return call.json(msgspec.structs.replace(plan, forecast=host))
+
+
+def _node_plan(
+    state: ClusterState, node: Node, action: str, jobs: Sequence[JobEffect], cut: str
+) -> NodePlanView:
     return NodePlanView(
         node=node.name,
-        volumes=drained_volumes(state, node) if action == "drain" else (),
         action=action,
-        fits=not any(effect.displaced for effect in found.jobs),
-        jobs=tuple(_effect(effect) for effect in found.jobs if effect.groups),
-        cut=found.cut,
-        index=found.index,
+        fits=not any(effect.displaced for effect in jobs),
+        jobs=tuple(_effect(effect) for effect in jobs if effect.groups),
+        cut=cut,
+        index=state.index,
     )
 
 
 async def _dry_run_reply(
     call: Call,
     state: ClusterState,
-    body: commands.SubmitJob | commands.SetDrain | commands.SetNodeStatus,
+    body: commands.SubmitJob | commands.SetDrain,
     render_result: Callable[[DryRun], View],
 ) -> Reply[View]:
     """Dry-run the command and render the result with `render_result`.

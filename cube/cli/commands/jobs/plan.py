@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import click
 
+from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host
 from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
@@ -33,6 +34,7 @@ from cube.model.views.dry_runs import (
     MoveView,
     NodePlanView,
 )
+from cube.model.views.forecast import STAYS_DOWN, HostForecastView
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ExplanationView
 
@@ -43,7 +45,7 @@ _ACTIONS = ("drain", "lose")
 
 
 @command("plan")
-@click.argument("words", nargs=-1, metavar="FILE|- | drain NODE | lose NODE")
+@click.argument("words", nargs=-1, metavar="FILE|- | drain NODE | lose [NODE]")
 @job_files
 @click.option(
     "--deadline", metavar="TIME", default="5m", help="Deadline of the drain, such as 10m."
@@ -64,13 +66,18 @@ def plan(
     For a job file, show what would change and where the tasks would run. The exit code is 1 if
     there are changes, and 0 otherwise.
 
-    For drain and lose, show which tasks would move. The exit code is 3 if some tasks would not fit
-    on other nodes, and 0 otherwise.
+    For lose, show which jobs would stay up, come back or stay down if any one host died. The exit
+    code is 1 if a job would stay down.
+
+    With a node, also show which tasks would move. The exit code is then 3 if some would not fit on
+    other nodes, and 1 if the quorum would be lost.
     """
+    if words == ("lose",) and not filenames:
+        ctx.exit(plan_any_loss(settings))
     if len(words) == 2 and words[0] in _ACTIONS and not filenames:
         ctx.exit(_plan_node(settings, words[0], words[1], deadline))
-    if words in ((_ACTIONS[0],), (_ACTIONS[1],)) and not filenames:
-        raise CommandError(USAGE, "missing NODE", hint=f"cube plan {words[0]} NODE\ncube node ls")
+    if words == ("drain",) and not filenames:
+        raise CommandError(USAGE, "missing NODE", hint="cube plan drain NODE\ncube node ls")
     if (not words and not filenames) or (len(words) > 1 and words[0] in _ACTIONS):
         message = (
             f"{' '.join(words)!r} cannot be planned"
@@ -81,7 +88,7 @@ def plan(
             USAGE,
             message,
             hint=f"{default_compose_command('plan') or 'cube plan FILE'}\n"
-            "cube plan drain NODE\ncube plan lose NODE",
+            "cube plan drain NODE\ncube plan lose [NODE]",
         )
     ctx.exit(
         _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))
@@ -160,10 +167,23 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
 def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int:
     found = settings.client.plan_node(name, action, deadline)
     print_json_result(settings, found)
-    code = OK if found.fits else UNPLACED
+    host = found.forecast
+    has_quorum = host is None or host.keeps_quorum
     if settings.output != "json":
-        _print_node_plan(settings, found)
-    return code
+        if has_quorum:
+            _print_node_plan(settings, found)
+        if host is not None and (found.jobs or not has_quorum or _stays_down(host)):
+            if has_quorum:
+                out()
+            print_host(Style(settings), host)
+    if has_quorum and not found.fits:
+        return UNPLACED
+    is_cut = action == "lose" and bool(found.cut)
+    return FAILED if is_cut or not has_quorum or (host and _stays_down(host)) else OK
+
+
+def _stays_down(host: HostForecastView) -> bool:
+    return any(job.outcome == STAYS_DOWN for job in host.jobs)
 
 
 def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
@@ -183,7 +203,7 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
         out()
         out(f"{plural(count, 'task')} could not be placed:")
         print_explanations([item for job in jobs_with_unplaced for item in job.explanations], out)
-    elif found.jobs:
+    elif found.jobs and not (found.forecast and _stays_down(found.forecast)):
         out("all affected tasks fit on other nodes")
     if found.cut:
         out(f"note: {found.cut}")

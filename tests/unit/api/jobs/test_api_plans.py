@@ -146,6 +146,7 @@ async def test_node_plan_shows_whether_tasks_fit_elsewhere_after_the_node_is_dra
     world.running(job_spec("big", db={"resources": {"memory": "5GiB"}}), "n1")
     [large] = world.running(job_spec("large", db={"resources": {"memory": "5GiB"}}), "n2")
     async with served(world) as api:
+        api.cluster.voters = ("n2",)
         found = await planned(api, {"action": action}, path="/v1/nodes/n1/plan")
         assert (found["node"], found["action"], found["fits"]) == ("n1", action, False)
         jobs = {item["job"]: item for item in found["jobs"]}

@@ -149,8 +149,10 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
                 "next: cube node drain n1",
             ],
         )
+        api.cluster.voters = ("n1",)
         code, out, _ = await cube(api, "plan", "lose", "n2")
         assert (code, out) == (0, ["losing n2 would change nothing"])
+        api.cluster.voters = ("n2",)
         world.do(c.SetEligibility(world.state.node_names["n2"], eligible=False))
         code, out, _ = await cube(api, "plan", "lose", "n1")
         assert code == 3
@@ -160,6 +162,37 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
         code, out, _ = await cube(api, "plan", "lose", "n1", "-o", "json")
         assert (code, json.loads(out[0])["fits"]) == (3, False)
         assert (await cube(api, "plan", "drain", "n7"))[0] == 4
+
+
+async def test_plan_lose_without_a_node_lists_each_host_and_fails_if_a_job_stays_down() -> None:
+    world = World()
+    world.running(job_spec("blog"), "n2")
+    world.running(job_spec("shop", web={"count": 2}), "n1", "n2")
+    async with served(world) as api:
+        api.cluster.voters = ("n1",)
+        assert (await cube(api, "plan", "lose"))[0] == 0
+        code, out, _ = await cube(api, "plan", "lose", "n1")
+        assert (code, "no quorum" in out[1]) == (1, True)
+        world.running(job_spec("wiki"), "n1")
+        assert (await cube(api, "plan", "lose"))[:2] == (
+            1,
+            [
+                "if n1 dies:",
+                "  no quorum   too few voters are left, so nothing is replaced",
+                "              fix: run at least three nodes",
+                "  stays down  wiki/web: nothing is replaced without a quorum",
+                "  stays up    blog/web, shop/web",
+                "",
+                "if n2 dies:",
+                "  comes back  blog/web after about 6s",
+                "              fix: to stay up, set groups.web.count to 2",
+                "  stays up    shop/web, wiki/web",
+                "",
+                "wiki would stay down without n1; there is no quorum without n1",
+            ],
+        )
+        code, out, _ = await cube(api, "plan", "lose", "-o", "json")
+        assert (code, json.loads(out[0])["survives"]) == (1, False)
 
 
 async def test_plan_shows_a_large_integer_in_full(tmp_path: Path) -> None:

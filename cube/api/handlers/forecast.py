@@ -1,0 +1,193 @@
+"""Handlers for /v1/forecast, which says what happens if any one host dies.
+
+This module gathers the facts that are not in the state, and cube.manager.forecast does the rest.
+A forecast always covers the whole cluster, because applications compete for room. An application's
+token sees only its own jobs in the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+
+import msgspec
+
+from cube.api import forwarding, query
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers.storage.space import read_from
+from cube.api.lookup import find_node
+from cube.images.core.blob_placement import sole_copies
+from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.forecast import (
+    Forecast,
+    Surroundings,
+    host_paths,
+    image_of,
+    is_pullable,
+)
+from cube.model.errors import DriverFailed
+from cube.model.ids import NodeId
+from cube.model.images.references import digest_in
+from cube.model.units import listed, plural
+from cube.model.views.forecast import STAYS_DOWN, AbsentView, ForecastView, HostForecastView
+from cube.ports.cluster import Cluster, silent_voters
+
+ASK_TIMEOUT_S = 2.0  # for all nodes together; one that does not answer is assumed to lack nothing
+ASKS_MAX = 16  # the number of nodes that are asked at once
+BRIEF_WAIT_S = 3.0
+KEEP_MS = 10_000  # the age of a standby's copy and a node's images change without a log entry
+# With more hosts times tasks, a forecast takes a noticeable time. It is then kept longer, even if
+# the state changes, and a command that only mentions it hardly waits for it.
+LARGE = 20_000
+LARGE_KEEP_MS = 120_000
+LARGE_WAIT_S = 0.2
+NAMES_SHOWN_MAX = 3
+
+
+async def show_forecast(call: Call) -> Reply[ForecastView]:
+    """Show which jobs would stay up, come back or stay down if any one host died."""
+    is_brief = query.flag(call.query, "brief")
+    if is_brief:
+        found = await recent_forecast(call)
+    else:
+        async with call.api.plan_queue.turn(call.actor):
+            found = call.api.forecasts.put(_key(call.api.cluster), await _compute(call))
+    if found is None:
+        verdict = "not known yet"
+        view = ForecastView(
+            survives=False, verdict=verdict, hosts=(), unchecked=(), index=call.state.index
+        )
+        return call.json(view)
+    state, is_app = call.state, bool(call.identity.app)
+    return await call.in_thread(lambda: call.json(_view(state, found, is_app, is_brief)))
+
+
+def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) -> ForecastView:
+    hosts = [_own_part(state, host) for host in found.hosts] if is_app else found.hosts
+    down = {host.node: names for host in hosts if (names := _down(host))}
+    return ForecastView(
+        survives=not down and not found.unchecked,
+        verdict=_verdict(hosts, down, found.unchecked),
+        hosts=() if is_brief else tuple(hosts),
+        unchecked=found.unchecked,
+        index=state.index,
+    )
+
+
+def _own_part(state: ClusterState, host: HostForecastView) -> HostForecastView:
+    jobs = tuple(one for one in host.jobs if one.job in state.job_names)
+    return msgspec.structs.replace(host, jobs=jobs)
+
+
+def _down(host: HostForecastView) -> list[str]:
+    return [one.job for one in host.jobs if one.outcome == STAYS_DOWN]
+
+
+def _verdict(
+    hosts: Sequence[HostForecastView], down: dict[str, list[str]], unchecked: Sequence[str]
+) -> str:
+    if len(hosts) == 1 and not unchecked:
+        return f"nothing survives the loss of {hosts[0].node}, the only host that is up"
+    parts = []
+    if down:
+        jobs = sorted({name for names in down.values() for name in names})
+        parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} would stay down without {_any_of(down)}")
+    if needed := [host.node for host in hosts if not host.keeps_quorum]:
+        parts.append(f"there is no quorum without {_any_of(needed)}")
+    if unchecked:
+        parts.append(
+            f"{len(unchecked)} of {plural(len(hosts) + len(unchecked), 'host')} not checked"
+        )
+    return "; ".join(parts) or "every job survives the loss of any one host"
+
+
+def _any_of(nodes: Iterable[str]) -> str:
+    *others, last = nodes
+    if len(others) >= NAMES_SHOWN_MAX:
+        return f"any one of {len(others) + 1} hosts"
+    return f"{', '.join(others)} or {last}" if others else last
+
+
+async def recent_forecast(call: Call) -> Forecast | None:
+    """Return a forecast for a command that must not wait long, or None if it is not ready in time."""
+    cluster = call.api.cluster
+    is_large = _is_large(cluster.state())
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(LARGE_WAIT_S if is_large else BRIEF_WAIT_S):
+            keep_ms = LARGE_KEEP_MS if is_large else KEEP_MS
+            return await call.api.forecasts.get(_key(cluster), keep_ms, lambda: _compute(call))
+    return None
+
+
+def _is_large(state: ClusterState) -> bool:
+    return len(state.nodes) * len(state.tasks) > LARGE
+
+
+def _key(cluster: Cluster) -> Hashable:
+    state, voters = cluster.state(), voters_of(cluster)
+    return None if _is_large(state) else state.index, voters.voters, voters.silent
+
+
+async def _compute(call: Call) -> Forecast:
+    state = call.api.cluster.state()
+    return await call.api.cluster.forecast(state, await surroundings(call, state))
+
+
+def voters_of(cluster: Cluster) -> Surroundings:
+    """Return the part of the surroundings that decides whether there is a quorum."""
+    status, own = cluster.log_status(), cluster.state().nodes.get(cluster.node_id())
+    silent = silent_voters(status, cluster.members(), "" if own is None else own.facts.member)
+    voters = frozenset(voter.address for voter in status.voters)
+    return Surroundings(voters=voters, silent=frozenset(silent))
+
+
+async def surroundings(call: Call, state: ClusterState) -> Surroundings:
+    """Gather the facts for a forecast. Nodes are asked only if a job needs what they may lack."""
+    cluster, sole = call.api.cluster, await asyncio.to_thread(sole_copies, state)
+    absent: dict[NodeId, frozenset[str]] = {}
+    turns = asyncio.Semaphore(ASKS_MAX)
+
+    async def ask(node: Node) -> None:
+        with contextlib.suppress(Problem, DriverFailed):
+            async with turns:
+                if node.id == cluster.node_id():
+                    found = await _absent_here(call, state)
+                else:
+                    path = f"/v1/nodes/{node.id}/absent"
+                    found = await read_from(call, node, path, AbsentView, ASK_TIMEOUT_S)
+            absent[node.id] = frozenset(found.items)
+
+    if len(state.nodes) > 1 and any(_local_needs(state, {digest for digest, _ in sole})):
+        alive = {one.node_id for one in cluster.members() if one.state == "alive"}
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ASK_TIMEOUT_S):
+                await asyncio.gather(*(ask(one) for one in state.nodes.values() if one.id in alive))
+    return msgspec.structs.replace(voters_of(cluster), absent=absent, sole_copies=sole)
+
+
+def _local_needs(state: ClusterState, rare_digests: set[str]) -> Iterator[str]:
+    """Yield the host paths that jobs use, and the images that a node may be unable to pull."""
+    for job in state.jobs.values():
+        for group in job.spec.groups.values() if job.listed and not job.stopped else ():
+            yield from host_paths(group)
+            if not is_pullable(job, group) or digest_in(image_of(job, group)) in rare_digests:
+                yield image_of(job, group)
+
+
+async def show_absent(call: Call) -> Reply[AbsentView]:
+    """List the jobs' host paths and unpullable images that a node does not have."""
+    node = find_node(call.state, call.path("node"))
+    if not forwarding.is_here(call, node):
+        return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/absent")
+    return call.json(await _absent_here(call, call.state))
+
+
+async def _absent_here(call: Call, state: ClusterState) -> AbsentView:
+    def needs() -> set[str]:
+        return set(_local_needs(state, {digest for digest, _ in sole_copies(state)}))
+
+    wanted, tasks = await asyncio.to_thread(needs), call.api.cluster.local_tasks
+    absent = await call.run_in_slot(call.api.engine_listings, lambda: tasks.absent(wanted))
+    return AbsentView(tuple(sorted(absent)))

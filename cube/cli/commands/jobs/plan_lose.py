@@ -1,0 +1,70 @@
+"""Print the forecast of hosts' losses, for `cube plan lose` and `cube status`."""
+
+from __future__ import annotations
+
+from cube.cli.context import Settings
+from cube.cli.exits import FAILED, OK, clean
+from cube.cli.output import Style, note, out, print_json_result
+from cube.model.units import format_duration, listed
+from cube.model.views.forecast import (
+    COMES_BACK,
+    STAYS_DOWN,
+    STAYS_UP,
+    GroupForecastView,
+    HostForecastView,
+)
+
+NAMES_SHOWN_MAX = 20
+_COLORS = {STAYS_UP: "green", COMES_BACK: "yellow", STAYS_DOWN: "red"}
+
+
+def plan_any_loss(settings: Settings) -> int:
+    """Print what the loss of each host would do, and return the exit code."""
+    found = settings.client.forecast()
+    print_json_result(settings, found)
+    if settings.output != "json":
+        for host in found.hosts:
+            print_host(Style(settings), host)
+            out()
+        out(clean(found.verdict))
+        if found.unchecked:
+            note(f"next: cube plan lose {found.unchecked[0]}")
+    return OK if found.survives else FAILED
+
+
+def print_host(style: Style, host: HostForecastView) -> None:
+    """Print the fate of each job after the loss of the host, worst first."""
+
+    def line(outcome: str, text: str) -> None:
+        label = f"{outcome.replace('_', ' '):<10}"
+        out(f"  {style.paint(label, _COLORS[outcome])}  {clean(text)}")
+
+    out(f"if {host.node} dies:")
+    if not host.keeps_quorum:
+        out(
+            f"  {style.paint('no quorum ', 'red')}  too few voters are left, so nothing is replaced"
+        )
+        out(f"{'':14}fix: {host.quorum_fix}")
+    groups = [(job.job, group) for job in host.jobs for group in job.groups]
+    for outcome in (STAYS_DOWN, COMES_BACK, STAYS_UP):
+        for job, group in groups:
+            if group.outcome == outcome and (outcome != STAYS_UP or group.reason):
+                line(outcome, describe_group(job, group))
+                if group.fix and group.fix != host.quorum_fix:
+                    out(f"{'':14}fix: {clean(group.fix)}")
+    plain = [
+        f"{job}/{one.group}" for job, one in groups if one.outcome == STAYS_UP and not one.reason
+    ]
+    if plain:
+        line(STAYS_UP, listed(plain, NAMES_SHOWN_MAX))
+    elif not groups and host.keeps_quorum:
+        out("  no job is affected")
+
+
+def describe_group(job: str, group: GroupForecastView) -> str:
+    text = f"{job}/{group.group}"
+    if group.outcome == COMES_BACK:
+        text += f" after about {format_duration(max(1000, group.back_after_ms))}"
+    if group.loses_ms is not None:
+        text += f", without the last {format_duration(max(1000, group.loses_ms))} of writes"
+    return f"{text}: {group.reason}" if group.reason else text

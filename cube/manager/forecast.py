@@ -1,0 +1,231 @@
+"""Forecast what happens to every job if any one host dies.
+
+`cube plan lose`, `cube status`, `cube volume ls` and `cube run` all use `forecast`. It decides
+nothing itself: it watches a simulation (host_loss) of the real scheduler and state machine. This
+module is pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from cube.manager import forecast_causes as causes
+from cube.manager.dry_run import effects
+from cube.manager.host_loss import HostLoss
+from cube.model.cluster import ClusterState, Job, Node
+from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
+from cube.model.failovers import is_gone
+from cube.model.ids import JobId, NodeId
+from cube.model.job import GroupSpec, JobType
+from cube.model.lifecycle import Health
+from cube.model.storage.standbys import Failover
+from cube.model.views.forecast import (
+    COMES_BACK,
+    OUTCOMES,
+    STAYS_DOWN,
+    STAYS_UP,
+    GroupForecastView,
+    HostForecastView,
+    JobForecastView,
+)
+from cube.scheduler import filters
+from cube.scheduler.failures import FAILED_STATES
+from cube.scheduler.locality import local_volumes
+
+# The limit on the work for all hosts together. A unit is one task that is looked at.
+WORK_MAX = 5_000_000
+JOB_WORK = 30  # for listing a job under a host; this also limits the size of the result
+CHANGED_JOB_WORK = 1_000
+START_MS = 2_000  # the assumed time to start a task, unless the present task's is known
+START_MS_MAX = 120_000  # a longer time since its creation is probably not that of a start
+
+
+def forecast(
+    state: ClusterState, now_ms: int, surroundings: Surroundings, only: NodeId | None = None
+) -> Forecast:
+    """Return the effects of losing each host that is up, or `only` that one."""
+    before = HostLoss(state, now_ms, surroundings)
+    before.settle()
+    jobs = sorted((job for job in state.jobs.values() if job.listed), key=lambda job: job.name)
+    usual = {job.id: view for job in jobs if (view := _job_before(state, before, job))}
+    if only is not None:
+        after = before.without(only)
+        host = _host(before, after, state.nodes[only], usual)
+        return Forecast(
+            hosts=() if after.cut else (host,),
+            unchecked=(host.node,) if after.cut else (),
+            effects=effects(before.state, after, after.serving),
+        )
+    hosts, unchecked, work = [], [], 0
+    failovers: set[tuple[NodeId, str]] = set()
+    for node in sorted(state.nodes.values(), key=lambda node: node.name):
+        if is_gone(state, node.id):
+            continue
+        if work > WORK_MAX or (after := before.without(node.id)).cut:
+            unchecked.append(node.name)
+            work = WORK_MAX + 1
+            continue
+        hosts.append(_host(before, after, node, usual))
+        failovers |= {(node.id, name) for one in _failovers(before, after) for name in one.names}
+        work += len(state.tasks) + JOB_WORK * (len(state.jobs) + len(state.nodes))
+        work += sum(CHANGED_JOB_WORK + 10 * len(state.ids_of_job(id_)) for id_ in after.serving)
+    return Forecast(tuple(hosts), tuple(unchecked), frozenset(failovers))
+
+
+def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastView | None:
+    """Return the job's fate if the lost host does not affect it, or None if it is not meant to run."""
+    if job.stopped:
+        return None
+    tasks = real.tasks_of_job(job.id)
+    serving = {task.group for task in before.serving_tasks(job.id)}
+    # Simulated tasks always start, so the real state must tell which groups keep failing.
+    failing = {
+        task.group
+        for task in {(task.group, task.slot): task for task in tasks}.values()
+        if task.state in FAILED_STATES or task.attempt > 1 or task.health is Health.UNHEALTHY
+    } - {task.group for task in tasks if task.live and task.serving}
+    groups = []
+    for name, group in sorted(job.spec.groups.items()):
+        if job.spec.type is JobType.BATCH and name not in serving:
+            continue
+        if group.one_shot or not (group.count or job.spec.is_everywhere(group)):
+            continue
+        if job.cron is not None or name in serving - failing:
+            groups.append(GroupForecastView(group=name, outcome=STAYS_UP))
+        else:
+            groups.append(causes.already_down(job, name).view(name))
+    return _job_view(job, groups) if groups else None
+
+
+def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastView:
+    outcome = max((group.outcome for group in groups), key=OUTCOMES.index)
+    return JobForecastView(job=job.name, outcome=outcome, groups=tuple(groups))
+
+
+def _host(
+    before: HostLoss, after: HostLoss, node: Node, usual: dict[JobId, JobForecastView]
+) -> HostForecastView:
+    keeps_quorum = after.surroundings.keeps_quorum(node.facts.member)
+    views = dict(usual)
+    for job_id, view in usual.items():
+        job = before.state.jobs[job_id]
+        if job_id in after.serving or job.cron is not None or not keeps_quorum:
+            groups = [
+                _group(before, after, job, one.group, keeps_quorum)
+                if one.outcome == STAYS_UP
+                else one
+                for one in view.groups
+            ]
+            views[job_id] = _job_view(job, groups)
+    down = {
+        f"{view.job}/{one.group}"
+        for view in views.values()
+        if view.outcome == STAYS_DOWN
+        for one in view.groups
+        if one.outcome == STAYS_DOWN
+    }
+    return HostForecastView(
+        node=node.name,
+        keeps_quorum=keeps_quorum,
+        quorum_fix="" if keeps_quorum else causes.quorum_fix(after),
+        jobs=tuple(
+            _with_dependencies(before.state.jobs[job_id], view, down) if down else view
+            for job_id, view in views.items()
+        ),
+    )
+
+
+def _group(
+    before: HostLoss, after: HostLoss, job: Job, name: str, keeps_quorum: bool
+) -> GroupForecastView:
+    """Return the fate of a group that is up until the host dies."""
+    group, key = job.spec.groups[name], (job.id, name)
+    if not keeps_quorum:
+        cause = causes.without_quorum(after, job, name, is_interrupted=key in after.interrupted)
+        return cause.view(name) if cause else GroupForecastView(group=name, outcome=STAYS_UP)
+    failovers = _failovers_of(before, after, job, name)
+    loses_ms = max((after.died_at_ms - one.good_until_ms for one in failovers), default=None)
+    if job.cron is not None:
+        if cause := causes.of_volumes(after, job, name) or _no_next_run(after, job, name, group):
+            return cause.view(name)
+        back_at_ms = max((one.at_ms for one in failovers), default=None)
+    elif key in after.interrupted and key not in after.back_at_ms:
+        return causes.of_outage(after, job, name).view(name)
+    else:
+        back_at_ms = after.back_at_ms.get(key)
+    notes = ["a volume fails over to its standby"] if failovers else []
+    if back_at_ms is None:
+        if cause := causes.of_volumes(after, job, name):
+            notes.append(f"a task stays down, because {cause.reason}")
+        return GroupForecastView(
+            group=name,
+            outcome=STAYS_UP,
+            loses_ms=loses_ms,
+            reason="; ".join(notes),
+            fix=cause.fix if cause else "",
+        )
+    if job.spec.type is JobType.BATCH:
+        notes.append("its work starts again from the beginning")
+    notes += [f"it sees another host's {path}" for path in host_paths(group)[:1]]
+    return GroupForecastView(
+        group=name,
+        outcome=COMES_BACK,
+        back_after_ms=back_at_ms - after.died_at_ms + _start_ms(before.state, job, name),
+        loses_ms=loses_ms,
+        reason="; ".join(notes),
+        fix="" if failovers else causes.replica_fix(job, name),
+    )
+
+
+def _no_next_run(after: HostLoss, job: Job, name: str, group: GroupSpec) -> causes.Cause | None:
+    """Return why no other node can run a cron job's group, or None if one can."""
+    lacked = ""
+    for node in after.state.nodes.values():
+        is_fit = node.id != after.lost and filters.may_ever_take(group, node, after.now_ms)
+        if is_fit and not (lacked := after.lacks(node.id, job, name, group)):
+            return None
+    return causes.of_lack(job, name, lacked) if lacked else causes.no_other_node(job, name)
+
+
+def _failovers(before: HostLoss, after: HostLoss) -> list[Failover]:
+    new = (one for one in after.state.storage.failovers if one.at_ms > before.now_ms)
+    return [one for one in new if one.source == after.lost]
+
+
+def _failovers_of(before: HostLoss, after: HostLoss, job: Job, name: str) -> list[Failover]:
+    if not (failovers := _failovers(before, after)):
+        return []
+    group = job.spec.groups[name]
+    names = {
+        volume.name
+        for slot in range(group.count)
+        for volume in local_volumes(before.state, job, name, group, slot)
+        if volume.node_id == after.lost
+    }
+    return [one for one in failovers if names.intersection(one.names)]
+
+
+def _start_ms(state: ClusterState, job: Job, name: str) -> int:
+    """Estimate how long a new task of the group needs until it serves."""
+    took_ms = (
+        task.serving_since_ms - task.created_at_ms
+        for task in state.tasks_of_job(job.id)
+        if task.group == name and task.serving and task.attempt == 1
+    )
+    return min((ms for ms in took_ms if 0 < ms <= START_MS_MAX), default=START_MS)
+
+
+def _with_dependencies(job: Job, view: JobForecastView, down: Collection[str]) -> JobForecastView:
+    """Point out the groups that run, but depend on one of the groups in `down` (JOB/GROUP)."""
+    groups = []
+    for one in view.groups:
+        # Other jobs are left out, because they may belong to another application.
+        own = (name.removeprefix(f"{job.name}/") for name in job.spec.groups[one.group].depends_on)
+        needed = next((name for name in own if f"{job.name}/{name}" in down), "")
+        if needed and one.outcome != STAYS_DOWN:
+            notes = filter(None, (one.reason, f"it depends on {needed}, which stays down"))
+            one = msgspec.structs.replace(one, reason="; ".join(notes))
+        groups.append(one)
+    return msgspec.structs.replace(view, groups=tuple(groups))

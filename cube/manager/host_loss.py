@@ -1,0 +1,223 @@
+"""Simulate the death of one host, with the leader's own rules for replacements and failovers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cube.manager.simulation import Simulation
+from cube.model import commands as c
+from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.forecast import Surroundings, host_paths, image_of, is_pullable
+from cube.model.failovers import is_gone
+from cube.model.ids import JobId, NodeId
+from cube.model.images.references import digest_in
+from cube.model.job import GroupSpec
+from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.outcome import Done, Outcome
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    VolumeFailure,
+)
+from cube.model.task import Task
+from cube.model.volume_sets import VolumeSet, set_of, sets_on
+from cube.scheduler.failovers import failover_outlook, next_step
+from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
+from cube.scheduler.move_targets import slots_in_use
+from cube.scheduler.reconcile import reconcile
+from cube.scheduler.work import WaitCause
+
+# Tasks that nodes keep rejecting are retried for ever. They count as down after this long.
+RETRIES_FOR_MS = 300_000
+
+GroupKey = tuple[JobId, str]
+
+
+class HostLoss(Simulation):
+    """A simulation in which a node may die, and nodes reject tasks whose image or path they lack.
+
+    - `serving`: for each job that has changed, the groups that have a serving task.
+    - `interrupted`: the groups that have been without one, and `back_at_ms`: when they got one again.
+    - `lacking`: the image or path for which a node has rejected a group's task or its failover.
+    """
+
+    def __init__(self, state: ClusterState, now_ms: int, surroundings: Surroundings) -> None:
+        super().__init__(state, now_ms)
+        self.surroundings = surroundings
+        self._real = state
+        self._begin(None)
+
+    def _begin(self, lost: NodeId | None) -> None:
+        self.lost, self.died_at_ms = lost, self.now_ms
+        self.touched = set()
+        self.serving: dict[JobId, set[str]] = {}
+        self.interrupted: set[GroupKey] = set()
+        self.back_at_ms: dict[GroupKey, int] = {}
+        self.lacking: dict[GroupKey, str] = {}
+        self.is_braked = False
+
+    def settle(self) -> None:
+        """Let the tasks that are about to start do so, without waiting for anything else."""
+        self.run(())
+
+    def without(self, node_id: NodeId) -> HostLoss:
+        """Return a fork in which the node has died, and the leader has done all that it can."""
+        fork = self.fork()
+        fork._begin(node_id)
+        fork._lose(node_id)
+        return fork
+
+    def _lose(self, node_id: NodeId) -> None:
+        jobs = {task.job_id for task in self.state.tasks_of_node(node_id) if not task.ended}
+        for job_id in jobs:
+            self._watch(job_id)
+        if not self.surroundings.keeps_quorum(self.state.nodes[node_id].facts.member):
+            return
+        if (down_at_ms := self._down_at_ms()) is None:
+            self.is_braked = True
+        elif jobs or sets_on(self.state, node_id):
+            self.now_ms = down_at_ms
+            self.do(c.SetNodeStatus(self.state.term, node_id, NodeStatus.DOWN, "lost"))
+            self.run(jobs)
+
+    def _down_at_ms(self) -> int | None:
+        """Return when the leader would mark the node as down, or None if the brake forbids that."""
+        nodes = [one for one in self.state.nodes.values() if one.status is not NodeStatus.LEFT]
+        failing = 1 + sum(one.is_braked and one.id != self.lost for one in nodes)
+        first_ms = self.now_ms + NODE_GRACE_MS
+        ends = [
+            end_ms
+            for one in nodes
+            if one.status is NodeStatus.DOWN
+            and (end_ms := one.status_at_ms + BRAKE_WINDOW_MS) > first_ms
+        ]
+        for at_ms in sorted([first_ms, *ends]):
+            if not is_mass_failure(failing + sum(end_ms > at_ms for end_ms in ends), len(nodes)):
+                return at_ms
+        return None
+
+    def serving_tasks(self, job_id: JobId) -> list[Task]:
+        """Return the job's tasks that a client can use."""
+        state = self.state
+        tasks = (state.tasks[task_id] for task_id in state.ids_of_job(job_id))
+        return [
+            task
+            for task in tasks
+            if task.live
+            and task.serving
+            and task.node_id != self.lost
+            and not state.nodes[task.node_id].is_braked
+        ]
+
+    def do(self, body: c.Body) -> Outcome:
+        earlier, self.touched = self.touched, set()
+        outcome = super().do(body)
+        for job_id in self.touched if self.lost else ():
+            self._watch(job_id)
+        self.touched |= earlier
+        return outcome
+
+    def _watch(self, job_id: JobId) -> None:
+        if (job := self.state.jobs.get(job_id)) is None:
+            return
+        serving = self.serving[job_id] = {task.group for task in self.serving_tasks(job_id)}
+        for name in job.spec.groups:
+            if name not in serving:
+                self.interrupted.add((job_id, name))
+                self.back_at_ms.pop((job_id, name), None)
+            elif (job_id, name) in self.interrupted:
+                self.back_at_ms.setdefault((job_id, name), self.now_ms)
+
+    # Images and host paths
+
+    def lacks(self, node_id: NodeId, job: Job, name: str, group: GroupSpec) -> str:
+        """Return an image or host path without which the node cannot run the group, or ""."""
+        absent = self.surroundings.absent
+        if not (here := absent.get(node_id)):
+            return ""
+        ran_on = {
+            task.node_id
+            for task in self._real.tasks_under(self._real.jobs.get(job.volumes_id, job))
+            if task.group == name and task.started_at_ms and task.version == job.version
+        }
+        image = image_of(job, group)
+        is_stranded = (digest_in(image), self.lost) in self.surroundings.sole_copies
+        # Until a task has run, an image from a registry has no digest either.
+        is_known = bool(ran_on) or group.docker.pull == "never"
+        if image in here and (is_stranded or (is_known and not is_pullable(job, group))):
+            return image
+        # An agent may not see the engine's files, and then misses a path where a task is using it.
+        unseen = set[str]().union(*(absent.get(one, ()) for one in ran_on))
+        return next((path for path in host_paths(group) if path in here - unseen), "")
+
+    def _report(self, task: Task) -> c.TaskReport | None:
+        job, group = self.state.jobs[task.job_id], self.state.group_of(task)
+        is_new = task.live and task.state is TaskState.SCHEDULED
+        if is_new and group and (lacked := self.lacks(task.node_id, job, task.group, group)):
+            self.lacking[job.id, task.group] = lacked
+            code = "mount_missing" if lacked.startswith("/") else "image_missing"
+            return c.TaskReport(
+                task.id, task.attempt, TaskState.REJECTED, reason=code, released=True
+            )
+        return super()._report(task)
+
+    # Failovers
+
+    def _silent_ms(self) -> Mapping[NodeId, int]:
+        return {
+            node.id: self.now_ms
+            - (self.died_at_ms if node.id == self.lost else node.status_at_ms - NODE_GRACE_MS)
+            for node in self.state.nodes.values()
+            if is_gone(self.state, node.id)
+        }
+
+    def _move_volumes(self) -> bool:
+        return (bool(self.state.storage.standbys) and self._fail_over()) or super()._move_volumes()
+
+    def _fail_over(self) -> bool:
+        """Take a failover's next step, as its target or the leader would. Return False if none is due."""
+        state = self.state
+        for operation in state.storage.active():
+            request = operation.request
+            if request.kind is not OperationKind.FAILOVER or is_gone(state, request.target):
+                continue
+            volume_set = set_of(state, request.source, request.names[0])
+            if volume_set is not None and self._lacks_image(volume_set, request.target):
+                failure = VolumeFailure(FailureCode.IMAGE)
+                self.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
+                return True
+            if operation.step is OperationStep.HOLDING:
+                self.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))
+                return True
+        step = next_step(state, self.now_ms, state.term, f"{state.index}", self._silent_ms())
+        return step is not None and self.do(step) == Done()
+
+    def _lacks_image(self, volume_set: VolumeSet, target: NodeId) -> bool:
+        found = {
+            (job.id, name): lacked
+            for job, name, group in slots_in_use(self.state, volume_set)
+            if (lacked := self.lacks(target, job, name, group)) and not lacked.startswith("/")
+        }
+        self.lacking |= found
+        return bool(found)
+
+    def _next_wake_ms(self, job_ids: list[JobId]) -> int | None:
+        """Return when a lease or a delay ends, or a failover is due. Rollouts do not matter."""
+        if self.lost is None:
+            return None
+        state, silent_ms = self.state, self._silent_ms()
+        wakes = [
+            waiting.until_ms
+            for job_id in self.serving
+            if (job := state.jobs.get(job_id)) is not None
+            for waiting in reconcile(state, job, self.now_ms, silent_ms).waiting
+            if waiting.cause is not WaitCause.BACKOFF
+            or waiting.until_ms <= self.died_at_ms + RETRIES_FOR_MS
+        ]
+        for node_id in {one.source for one in state.storage.standbys} & silent_ms.keys():
+            for volume_set in sets_on(state, node_id):
+                outlook = failover_outlook(state, volume_set, self.now_ms, silent_ms[node_id])
+                wakes.append(outlook.at_ms)
+        return min((at_ms for at_ms in wakes if at_ms > self.now_ms), default=None)

@@ -1,0 +1,64 @@
+"""API views of the forecast of a host's loss. See cube.model.views for the conventions."""
+
+from __future__ import annotations
+
+import msgspec
+
+STAYS_UP, COMES_BACK, STAYS_DOWN = OUTCOMES = ("stays_up", "comes_back", "stays_down")  # best first
+
+
+class GroupForecastView(msgspec.Struct, frozen=True, kw_only=True):
+    """The fate of a group after the loss of a host.
+
+    `outcome` is stays_up if at least one task keeps serving, and otherwise comes_back or stays_down.
+    `back_after_ms` estimates the outage of a group that comes back. If its volumes fail over, the
+    writes of the last `loses_ms` are lost; that is null if no volume fails over. `reason` explains
+    the outcome, and `fix` says how to improve it.
+    """
+
+    group: str
+    outcome: str
+    back_after_ms: int = 0
+    loses_ms: int | None = None
+    reason: str = ""
+    fix: str = ""
+
+
+class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
+    """The fate of a job after the loss of a host. `outcome` is the worst outcome of its groups."""
+
+    job: str
+    outcome: str
+    groups: tuple[GroupForecastView, ...]
+
+
+class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
+    """The effects of losing one host, on every job that is meant to be running.
+
+    Unless the cluster `keeps_quorum`, nothing is replaced, and `quorum_fix` says how to avoid that.
+    """
+
+    node: str
+    keeps_quorum: bool
+    jobs: tuple[JobForecastView, ...]
+    quorum_fix: str = ""
+
+
+class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
+    """The effects of losing any one host. `verdict` sums them up in one line.
+
+    `survives` is true if every host was checked, and no job would stay down. `unchecked` names the
+    hosts that would have taken too long to check.
+    """
+
+    survives: bool
+    verdict: str
+    hosts: tuple[HostForecastView, ...]
+    unchecked: tuple[str, ...]
+    index: int
+
+
+class AbsentView(msgspec.Struct, frozen=True):
+    """The images and host paths that jobs use, and that a node does not have."""
+
+    items: tuple[str, ...]
