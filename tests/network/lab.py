@@ -39,6 +39,7 @@ from cube.network.adapters.linux.identity import install_filter
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import (
     DnsClient,
+    DownHost,
     Endpoint,
     HostPort,
     NodeNetwork,
@@ -54,7 +55,7 @@ from tests.faults.networks import Hosts, inside
 RANGE = "10.212.0.0/14"
 MTU = 1420
 PORT = 5432  # the port that tasks listen on
-TUNNEL_PORT = 7703
+AGENT_PORT, TUNNEL_PORT = 7700, 7703
 SILENCE_S = 2.0  # how long to wait before concluding that no reply will come
 REPLY_TIMEOUT_S = 60.0  # timeout for expected replies, generous for busy machines
 STRICT = (
@@ -168,6 +169,7 @@ class Cluster:
     hosts: dict[int, str]  # Maps each node number to the address that the node advertises.
     keys: dict[int, str] = field(default_factory=dict)
     down: set[int] = field(default_factory=set)
+    ready_since_ms: dict[int, int] = field(default_factory=dict)
     transport: Transport = Transport.WIREGUARD
     tasks: dict[str, tuple[int, DnsClient]] = field(default_factory=dict)
     # Maps each service number to the service's endpoints.
@@ -204,7 +206,16 @@ class Cluster:
             transport=self.transport,
             mtu=MTU,
             address=self.hosts[number],
+            ready_since_ms=self.ready_since_ms.get(number, 0),
             peers=tuple(peers),
+            down_hosts=tuple(
+                DownHost(
+                    self.hosts[other],
+                    AGENT_PORT,
+                    frozenset(one.port for one in self.host_ports.get(other, ())),
+                )
+                for other in sorted(self.down)
+            ),
             services=tuple(
                 Service(
                     job_id=JobId("j"),

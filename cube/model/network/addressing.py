@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import functools
 import ipaddress
+import socket
 import zlib
 
 import msgspec
@@ -128,6 +129,12 @@ def probe_address(range_: str, node_number: int) -> str:
 
 def task_address(range_: str, node_number: int, task_number: int) -> str:
     return _address_at(range_, (node_number << 8) + task_number)
+
+
+def node_number_of(range_: str, address: str) -> int:
+    """Return the number of the node whose subnet contains an IPv4 address, or 0 if there is none."""
+    number = (int.from_bytes(socket.inet_aton(address)) - _base_address(range_)) >> 8
+    return number if 0 < number <= NODE_NUMBER_MAX else 0
 
 
 def tasks_network(range_: str) -> str:

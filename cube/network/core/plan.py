@@ -20,7 +20,7 @@ from cube.model.network.addressing import gateway
 from cube.model.network.ingress import INGRESS_JOB
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
 from cube.network.core.port_ranges import split
-from cube.network.core.values import HostPort, NodeNetwork, Peer, PortRange, PublishedPort
+from cube.network.core.values import DownHost, HostPort, NodeNetwork, Peer, PortRange, PublishedPort
 
 _ABSENT_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
 _NO_SUSPECTS: frozenset[NodeId] = frozenset()
@@ -109,7 +109,9 @@ class Planner:
             transport=settings.transport,
             mtu=me.facts.mesh.mtu,
             address=me.facts.advertise,
+            ready_since_ms=me.status_at_ms if me.status is NodeStatus.READY else 0,
             peers=peers_of(state.nodes.values(), me),
+            down_hosts=_down_hosts(state, me),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
             port_ranges=ranges.everywhere,
@@ -217,6 +219,19 @@ def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
     """Return the addresses of the nodes that can reach tasks only through host ports."""
     members = [node for node in nodes if node.status is not NodeStatus.LEFT]
     return tuple(sorted({node.facts.advertise for node in members if not _is_member(node)}))
+
+
+def _down_hosts(state: ClusterState, me: Node) -> tuple[DownHost, ...]:
+    down = [node for node in state.nodes.values() if node.status in _ABSENT_STATUSES]
+    return tuple(
+        DownHost(
+            node.facts.advertise,
+            int(node.facts.http_address.rpartition(":")[2]),
+            frozenset(port.host for task in state.tasks_of_node(node.id) for port in task.ports),
+        )
+        for node in sorted(down, key=lambda node: node.id)
+        if node.facts.advertise != me.facts.advertise
+    )
 
 
 def mesh_nodes(

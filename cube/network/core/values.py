@@ -34,6 +34,17 @@ class Peer(msgspec.Struct, frozen=True):
     is_up: bool
 
 
+class DownHost(msgspec.Struct, frozen=True):
+    """The host of a node that is down. It may still be running, if only its agent has died.
+
+    `ports` are the host ports of the node's tasks.
+    """
+
+    address: str
+    agent_port: int
+    ports: frozenset[int] = frozenset()
+
+
 class Endpoint(msgspec.Struct, frozen=True, order=True, gc=False):
     """The address and port to which packets for a task are sent.
 
@@ -175,7 +186,9 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     transport: Transport
     mtu: int
     address: str = ""  # the address that this node advertises to other nodes
+    ready_since_ms: int = 0  # 0 while this node is not ready
     peers: tuple[Peer, ...] = ()
+    down_hosts: tuple[DownHost, ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     port_ranges: tuple[PortRange, ...] = ()  # these never overlap each other or `published`

@@ -14,6 +14,7 @@ NODE_MASK = 0xFFF00000
 # Marks packets that Cube's rules accept, so that the host's iptables accept them regardless of
 # policy.
 ACCEPTED = 0xE0000000
+DOOMED = ACCEPTED + 1  # marks a connection that has lost one end (see resets.py)
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
 from cube.model.network.addressing import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
-from cube.network.adapters.linux import host, ip_output, links, rules, tunnel, udp_flows, wg
+from cube.network.adapters.linux import host, ip_output, links, resets, rules, tunnel, udp_flows, wg
 from cube.network.adapters.linux.identity import TaskIdentities
 from cube.network.adapters.linux.names import Names
 from cube.network.adapters.linux.tools import OWN_PIDS, PACKAGES, TimedOut, attempt, find, run
@@ -84,12 +84,14 @@ class LinuxNetwork:
         self._udp_check: tuple[str, udp_flows.Routes] | None = None
         self._was_reloaded = False  # the last call of _apply() replaced the whole table
         self._flush_task: asyncio.Task[None] | None = None
+        self._resets = resets.Resets()
 
     async def detect_capabilities(self) -> Mesh:
         return await asyncio.to_thread(self._inspect_host)
 
     async def apply(self, wanted: NodeNetwork) -> None:
         self._removed_endpoints |= await asyncio.to_thread(self._apply, wanted)
+        self._resets.follow(wanted, Names(self._interface, wanted.number))
         before, self._udp_routes = self._udp_routes, udp_flows.routes(wanted)
         if before != self._udp_routes or (before and self._was_reloaded):
             self._udp_check = (wanted.range, before | (self._udp_check or ("", {}))[1])
@@ -115,6 +117,7 @@ class LinuxNetwork:
                 log.warning("clients_kept endpoints=%d error=%s", len(removed), error)
 
     async def take_down(self) -> None:
+        self._resets.stop()
         await asyncio.to_thread(self._take_down)
 
     def on_external_change(self, call: Callable[[], None]) -> None:

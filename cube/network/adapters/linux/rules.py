@@ -17,7 +17,7 @@ from cube.model.network.addressing import (
 )
 from cube.network.adapters.linux.dns_fallback import IS_RESOLVER, NAMES_PORT, fallback_table
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
-from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
+from cube.network.adapters.linux.names import ACCEPTED, DOOMED, NODE_MASK, Names
 from cube.network.adapters.linux.sets import (
     NftSet,
     filled,
@@ -366,6 +366,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     services = services_network(wanted.range)
     clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
     far = f"{names.tunnel}, {names.inbound}"
+    reset = f"ct mark {DOOMED:#x} tcp flags & rst == 0 goto refuse"
     return f"""
   chain forward {{ type filter hook forward priority filter - 5;
     iifname {{ {ours} }} meta mark set {ACCEPTED:#x}
@@ -374,6 +375,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     iifname {{ {far} }} {clamp}
     ip saddr @internal ct direction original ct original ip daddr != {wanted.range} goto refuse
     ip saddr @internal ct state invalid,untracked ip daddr != {wanted.range} drop
+    {reset}
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
@@ -381,6 +383,8 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     oifname {names.gateway} ct state new,invalid,untracked goto to_here
   }}
   chain from_host {{ type filter hook output priority filter - 5;
+    meta mark {DOOMED:#x} ct mark set meta mark accept
+    {reset}
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
