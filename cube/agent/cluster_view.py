@@ -25,7 +25,7 @@ from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterSettings, ClusterState, Node
-from cube.model.commands import Body
+from cube.model.commands import Body, TaskReport
 from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
@@ -159,6 +159,7 @@ class JoinedNode(Protocol):
     def failures(self) -> LocalFailures: ...
     def members(self) -> Sequence[MemberView]: ...
     def leader_http(self) -> str | None: ...
+    def own_reports(self) -> tuple[TaskReport, ...]: ...
     async def cpu_samples(self) -> tuple[CpuSample, ...]: ...
 
 
@@ -304,6 +305,9 @@ class ClusterView:
             Topic.NOTIFICATIONS: failing_targets(state.notifications),
         }
         return {topic: [text for text in texts if text] for topic, texts in found.items()}
+
+    def own_reports(self) -> tuple[TaskReport, ...]:
+        return self.node.own_reports()
 
     def node_id(self) -> NodeId:
         return self._node_id

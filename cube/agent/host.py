@@ -33,7 +33,9 @@ class NodeHost:
         self._images = images
         self._states = states
         free_min = base.config.gc.disk_free_min_bytes
-        self._disk_watch = DiskPressure(str(base.data_dir), free_min, machine.disk_free_bytes)
+        self._disk_watch = DiskPressure(
+            str(base.data_dir), free_min, machine.disk_free_bytes, machine.disk_inodes
+        )
         self.mark_low_disk = self._disk_watch.mark_low_disk
         self.detect_capabilities = networking.detect_capabilities
         self._capacity = detect_capacity(base)

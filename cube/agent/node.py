@@ -38,6 +38,7 @@ from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState, NodeFacts, nodes_by_member
 from cube.model.cluster import Node as ClusterNode
+from cube.model.commands import TaskReport
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.levels import usable
@@ -255,6 +256,9 @@ class Node:
             states=self._feed,
             is_caught_up=self._feed.caught_up.is_set,
         )
+
+    def own_reports(self) -> tuple[TaskReport, ...]:
+        return self._worker_loop.unrecorded()
 
     def _make_worker_loop(self) -> WorkerLoop:
         outside, bind, measuring = self._outside, self._config.bind, self._measuring

@@ -1,6 +1,7 @@
-"""The rules that decide what needs attention, as pure functions.
+"""The one list of the cluster's problems.
 
-GET /v1/attention, the dashboard and notifications all use these rules.
+`cube status`, `cube why`, the dashboard, notifications and metrics all show this list, and have no
+rules of their own.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cube.api.slots import JobStatus, SlotsOfJobs, Unplaced, count_everywhere
-from cube.model.cluster import ClusterState, Job
+from cube.api.shortfalls import JobGaps, shortfall, trimmed
+from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStatus
-from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.diagnostics.volume_backups import (
     BackupStatus,
     repository_warnings,
@@ -22,70 +25,134 @@ from cube.model.diagnostics.volume_backups import (
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import describe_loss, watched_sets
 from cube.model.diagnostics.wording import reworded
-from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, Topic
-from cube.model.ids import JobId, NodeId
-from cube.model.job import JobType
-from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.findings import Finding, FindingCode, Topic
+from cube.model.ids import NodeId
+from cube.model.job import JobType, Overlap
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.sessions import one_line
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.task import Task
-from cube.model.units import format_duration
-from cube.scheduler.failures import (
-    FAILED_STATES,
-    FLAP_FAILURES_MIN,
-    FLAP_WINDOW_MS,
-    SETTLED_MS,
-    failures_of,
-    is_failure,
-)
-from cube.scheduler.why.standbys import describe_outlook, standby_problem
+from cube.model.units import format_duration, listed
+from cube.model.volume_claims import records_named
+from cube.notify.core.quorum import is_restarting
+from cube.scheduler.failures import FLAP_WINDOW_MS
+from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of
 
 # jobs whose empty slots are explained; each explanation examines every node
 EXPLAINED_JOBS_MAX = 10
-EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
+NAMED_JOBS_MAX = 10  # jobs that a finding about a node names
+SHOWN_CHARS_MAX = 2_000
 ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for its message
+# A run is stuck if it is still active when another is due, has taken this many times as long as any
+# that completed, and has taken at least STUCK_MS_MIN.
+STUCK_FACTOR, STUCK_MS_MIN = 2, 120_000
+REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
+# These warnings describe planned work or the cluster's size, so they are only notes.
+EXPECTED_TOPICS = frozenset({Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES})
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
-# the number of slots that were cut off after a slot, by its job, group and number
-_Omitted = Mapping[tuple[JobId, str, int], int]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
+_NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum"
 
 
 def findings(
     state: ClusterState, now_ms: int, warnings: Warnings, slots: SlotsOfJobs, explain: Explain
 ) -> list[Finding]:
-    """Return the cluster's problems, most urgent first. No two of them have the same key.
+    """Return the cluster's problems, most urgent first. Only warnings can share a `problem`.
 
-    `warnings` are those of `cube status`, and `explain` is Cluster.explain.
+    `warnings` and `explain` are those of ports.cluster.Cluster.
     """
+    bereft: dict[NodeId, set[str]] = {}
     found = [
-        *_of_nodes(state),
-        *_of_jobs(state, now_ms, slots, explain),
+        *_of_jobs(state, now_ms, slots, explain, bereft),
+        *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
     ]
     # These topics have more precise findings of their own.
-    others = {**warnings, Topic.IMAGE_SPACE: (), Topic.STANDBYS: ()}
+    others = {**warnings, Topic.IMAGE_SPACE: (), Topic.STANDBYS: (), Topic.DRIVERS: ()}
     if state.settings.volumes.repository and Topic.VOLUME_BACKUPS in warnings:
         found += _of_backups(state, now_ms)
         others[Topic.VOLUME_BACKUPS] = repository_warnings(state)
     found += [
-        Finding(FindingCode.WARNING, topic.value, detail="; ".join(texts))
+        Finding(
+            FindingCode.WARNING,
+            topic.value,
+            number=len(texts),
+            detail=text,
+            is_implied=topic is Topic.MASS_FAILURE,
+            is_expected=topic in EXPECTED_TOPICS,
+            is_outage=topic is Topic.NETWORK,
+        )
         for topic, texts in others.items()
-        if texts
+        for text in texts
     ]
-    found.sort(key=lambda one: (_URGENCY[one.code], one.subject))
-    unique: dict[str, Finding] = {}
+    found.sort(key=lambda one: (one.is_expected, _URGENCY[one.code], one.subject))
+    unique: dict[tuple[str, str], Finding] = {}
     for one in found:
-        detail = one_line(" ".join(one.detail.split()), DETAIL_CHARS_MAX)
-        unique.setdefault(one.key, replace(one, detail=detail))
+        detail = one_line(" ".join(one.detail.split()), SHOWN_CHARS_MAX)
+        text = detail if one.code is FindingCode.WARNING else ""
+        unique.setdefault((one.problem, text), replace(one, detail=detail))
     return list(unique.values())
+
+
+def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding]:
+    """Return the findings for people to read, which leave out tasks that are merely starting."""
+    found = [one for one in found if not one.is_expected or one.code is FindingCode.WARNING]
+    if lost_quorum is None:
+        return list(found)
+    return [
+        lost_quorum,
+        *(
+            replace(one, detail=_NO_REPLACEMENTS) if one.code is FindingCode.NODE_DOWN else one
+            for one in found
+        ),
+    ]
+
+
+def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:
+    """Return True if the finding is about the job, its volumes or sites, or one of its nodes."""
+    match finding.code:
+        case FindingCode.NO_QUORUM:
+            return True
+        case FindingCode.WARNING:
+            return False
+        case (
+            FindingCode.NODE_DOWN
+            | FindingCode.NODE_SILENT
+            | FindingCode.ENGINE_DOWN
+            | FindingCode.DISK_FULL
+        ):
+            newest = {(task.group, task.slot): task for task in _by_age(state, job)}
+            node_id = state.node_names.get(finding.subject)
+            return any(
+                task.node_id == node_id and (task.state is TaskState.LOST or not task.released)
+                for task in newest.values()
+            )
+        case (
+            FindingCode.BACKUP_FAILED
+            | FindingCode.BACKUP_LATE
+            | FindingCode.STANDBY_BEHIND
+            | FindingCode.FAILOVER_POSSIBLE
+            | FindingCode.FAILED_OVER
+        ):
+            records = records_named(state, finding.subject.partition("@")[0])
+            return any(record.job == job.name for record in records)
+        case FindingCode.CERTIFICATE:
+            return finding.name == job.name
+        case _:
+            return finding.subject == job.name
+
+
+def _by_age(state: ClusterState, job: Job) -> list[Task]:
+    return sorted(state.tasks_of_job(job.id), key=lambda task: (task.live, task.created_at_ms))
 
 
 def _is_absent(state: ClusterState, node_id: NodeId) -> bool:
@@ -93,83 +160,138 @@ def _is_absent(state: ClusterState, node_id: NodeId) -> bool:
     return node is not None and node.status is not NodeStatus.READY
 
 
-def _of_nodes(state: ClusterState) -> Iterator[Finding]:
+def _is_short(info: DriverInfo) -> bool:
+    return info.attributes.get(DISK_FACT) == DISK_SHORT
+
+
+def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
+    """Return the node's drivers that have been used and do not work, by name.
+
+    A host without Docker has an unhealthy driver too, and so has one that is being taken apart.
+    """
+    dead = {n: one for n, one in node.facts.drivers.items() if not (one.healthy or _is_short(one))}
+    tasks = state.tasks_of_node(node.id) if dead else ()
+    is_in_use = node.eligible and node.drain_deadline_ms is None
+    used = {task.driver for task in tasks if is_in_use or not task.released}
+    return {name: dead[name] for name in sorted(used & dead.keys())}
+
+
+def _of_nodes(
+    state: ClusterState, now_ms: int, bereft: Mapping[NodeId, set[str]]
+) -> Iterator[Finding]:
     for node in state.nodes.values():
+        is_absent, jobs = node.status is not NodeStatus.READY, bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-            yield Finding(FindingCode.NODE_DOWN, node.name)
+            yield Finding(FindingCode.NODE_DOWN, node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
             why = reworded(node.status_reason) if node.is_braked else ""
-            yield Finding(FindingCode.NODE_SILENT, node.name, detail=why)
-        drivers = sorted(node.facts.drivers.items())
-        short = (info.reason for _, info in drivers if info.attributes.get(DISK_FACT) == DISK_SHORT)
+            is_planned = is_restarting(node, now_ms)
+            yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_planned)
+        if dead := _dead_drivers(state, node):
+            tasks = state.tasks_of_node(node.id)
+            jobs = jobs | {task.job for task in tasks if task.live and task.driver in dead}
+            names = listed(sorted(jobs), NAMED_JOBS_MAX)
+            why = "; ".join(info.reason for info in dead.values())
+            yield Finding(FindingCode.ENGINE_DOWN, node.name, names, 0, why, is_absent)
+        short = (info.reason for _, info in sorted(node.facts.drivers.items()) if _is_short(info))
         if why := next(short, node.facts.images_full):
-            is_implied = _is_absent(state, node.id)
-            yield Finding(FindingCode.DISK_FULL, node.name, detail=why, is_implied=is_implied)
-
-
-def _trimmed(state: ClusterState) -> tuple[ClusterState, _Omitted]:
-    """Return the state with only the first of the empty slots at the end of each large group.
-
-    A job file of three lines can ask for 100,000 tasks, and listing their slots would block the
-    leader's event loop. The slot that is kept stands for the others.
-    """
-    jobs, omitted = state.jobs, {}
-    for job in state.jobs.values():
-        wanted = sum(group.count for group in job.spec.groups.values())
-        if job.stopped or wanted - len(state.ids_of_job(job.id)) <= EMPTY_SLOTS_MAX:
-            continue
-        ends: dict[str, int] = {}
-        for task in state.tasks_of_job(job.id):
-            ends[task.group] = max(ends.get(task.group, 0), task.slot + 1)
-        groups = dict(job.spec.groups)
-        for name, group in job.spec.groups.items():
-            kept = ends.get(name, 0)
-            if group.count > kept + 1 and not job.spec.is_everywhere(group):
-                groups[name] = replace(group, count=kept + 1)
-                omitted[job.id, name, kept] = group.count - kept - 1
-        newest = replace(job.versions[-1], spec=replace(job.spec, groups=groups))
-        jobs = jobs.set(job.id, replace(job, versions=(*job.versions[:-1], newest)))
-    return (replace(state, jobs=jobs) if omitted else state), omitted
+            yield Finding(FindingCode.DISK_FULL, node.name, detail=why, is_implied=is_absent)
 
 
 def _of_jobs(
-    state: ClusterState, now_ms: int, slots: SlotsOfJobs, explain: Explain
+    state: ClusterState,
+    now_ms: int,
+    slots: SlotsOfJobs,
+    explain: Explain,
+    bereft: dict[NodeId, set[str]],
 ) -> Iterator[Finding]:
+    """Yield the jobs' problems, and add to `bereft` the jobs that are down because of each node."""
+    state, omitted = trimmed(state)
     explained = 0
-    state, omitted = _trimmed(state)
+    dead: dict[NodeId, dict[str, DriverInfo]] = {}
+
+    def explain_job() -> list[Explanation] | None:
+        nonlocal explained
+        explained += 1
+        return explain(state, job.name) if explained <= EXPLAINED_JOBS_MAX else None
+
+    def is_node_at_fault(task: Task) -> bool:
+        node = state.nodes.get(task.node_id)
+        if node is None:
+            return False
+        if node.status is not NodeStatus.READY:
+            return not is_restarting(node, now_ms)
+        if node.id not in dead:
+            dead[node.id] = _dead_drivers(state, node)
+        return task.driver in dead[node.id]
+
     for job in slots.ordered(state):
         if job.deleted or job.stopped or job.one_off is not None:
             continue
         if job.cron is not None:
-            yield from _of_runs(job)
+            yield from _of_runs(job, now_ms)
             continue
         yield from _of_rollout(state, job)
         summary = slots.summary(state, job)
-        if summary.status is JobStatus.COMPLETED:
+        if summary.status is JobStatus.COMPLETED and job.spec.type is JobType.BATCH:
             continue
-        is_calm = not any(tally.troubled for tally in state.tally_of_job(job.id).values())
-        if is_calm and not any(one.pending or one.failed for one in summary.groups.values()):
+        tallies = state.tally_of_job(job.id).values()
+        if any(tally.troubled or tally.out_of_memory for tally in tallies):
+            yield from _of_memory(state, job, now_ms)
+        elif summary.status is JobStatus.RUNNING and all(
+            one.healthy + one.completed >= one.count for one in summary.groups.values()
+        ):
             continue
-        rows = [row for _, row in slots.of(state, job).rows]
-        by_slot: dict[tuple[str, int], list[Task]] = {}
-        # After a rollback, the task that holds a slot can be older than one that failed there.
-        for task in sorted((row for row in rows if isinstance(row, Task)), key=lambda t: t.live):
-            by_slot.setdefault((task.group, task.slot), []).append(task)
-        # A cron job's run is reported once it has failed.
-        if not job.parent:
-            yield from _of_tasks(state, job, by_slot, now_ms, summary.status)
-        if empty := [row for row in rows if isinstance(row, Unplaced)]:
-            explained += 1
-            why = explain(state, job.name) if explained <= EXPLAINED_JOBS_MAX else []
-            yield from _of_empty_slots(state, job, empty, by_slot, why, omitted)
+        gaps = list(JobGaps(state, job, now_ms, explain_job, is_node_at_fault).find(omitted))
+        for gap in gaps:
+            if gap.is_outage and gap.cause_on is not None:
+                bereft.setdefault(gap.cause_on, set()).add(job.name)
+        if found := shortfall(job, summary.status, gaps):
+            yield found
 
 
-def _of_runs(job: Job) -> Iterator[Finding]:
+def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
+    """Yield a finding if the kernel has lately killed tasks of the job, or processes in them."""
+    kills: dict[str, int] = {}
+    limit_bytes = 0
+    for task in state.tasks_of_job(job.id):
+        count = task.oom_kills if task.live and task.state is TaskState.RUNNING else 0
+        # A new version may have a higher limit, and a batch job that fails is reported as such.
+        if job.spec.type is not JobType.BATCH and job.same_container(
+            task.group, task.version, job.version
+        ):
+            recent = (one for one in task.history if now_ms - one.at_ms < FLAP_WINDOW_MS)
+            count += len({one.attempt for one in recent if one.reason == "oom_killed"})
+        if count and (group := state.group_of(task)) is not None:
+            kills[task.name] = kills.get(task.name, 0) + count
+            limit_bytes = group.memory_max_bytes
+    if kills:
+        name = next(iter(kills)) if len(kills) == 1 else ""
+        why = describe_oom_kills(sum(kills.values()), limit_bytes)
+        yield Finding(FindingCode.OUT_OF_MEMORY, job.name, name, len(kills), why)
+
+
+def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
     assert job.cron is not None
-    decided = (RunStatus.COMPLETED, RunStatus.FAILED)
-    last = next((run for run in reversed(job.cron.runs) if run.status in decided), None)
+    assert job.spec.cron is not None
+    runs, decided = job.cron.runs, (RunStatus.COMPLETED, RunStatus.FAILED)
+    last = next((run for run in reversed(runs) if run.status in decided), None)
     if last is not None and last.status is RunStatus.FAILED:
         yield Finding(FindingCode.RUN_FAILED, job.name, "", last.run, reworded(last.message))
+    took = (r.finished_at_ms - r.started_at_ms for r in runs if r.status is RunStatus.COMPLETED)
+    limit_ms = max(STUCK_MS_MIN, STUCK_FACTOR * max(took, default=0))
+    ended = [run for run in runs if run.finished_at_ms and run.run][-REPLACED_RUNS_MIN:]
+    replaced = [run for run in ended if run.status is RunStatus.STOPPED and not run.by_hand]
+    for run in job.cron.active[:1]:
+        running_ms = now_ms - run.started_at_ms
+        if running_ms >= limit_ms and run is not runs[-1]:
+            why = f"it has been running for {format_duration(running_ms // 60_000 * 60_000)}"
+            if any(one.status is RunStatus.SKIPPED for one in runs[runs.index(run) :]):
+                why += ", and later runs are skipped"
+            yield Finding(FindingCode.RUN_STUCK, job.name, "", run.run, why)
+    if job.spec.cron.overlap is Overlap.REPLACE and len(replaced) == REPLACED_RUNS_MIN:
+        why = f"each of the last {REPLACED_RUNS_MIN} runs was stopped before it finished"
+        yield Finding(FindingCode.RUN_STUCK, job.name, "", replaced[-1].run, why)
 
 
 def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
@@ -194,100 +316,6 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
             yield Finding(FindingCode.AWAITS_PROMOTION, job.name, "", job.version)
 
 
-def _about(code: FindingCode, job: Job, names: Sequence[str], detail: str) -> Finding:
-    return Finding(code, job.name, names[0] if len(names) == 1 else "", len(names), detail)
-
-
-def _of_tasks(
-    state: ClusterState,
-    job: Job,
-    by_slot: Mapping[tuple[str, int], list[Task]],
-    now_ms: int,
-    status: JobStatus,
-) -> Iterator[Finding]:
-    failing, unhealthy = [], []
-    for tasks in by_slot.values():
-        newest = tasks[-1]
-        if _keeps_failing(job, tasks, now_ms):
-            failing.append(tasks)
-        elif newest.live and newest.health is Health.UNHEALTHY:
-            unhealthy.append(newest)
-    causes = (one for tasks in failing for task in reversed(tasks) for one in failures_of(task))
-    why = next((reworded(cause.message) for cause in causes), "")
-    if status is JobStatus.FAILED and (job.spec.type is JobType.BATCH or not failing):
-        yield Finding(FindingCode.JOB_FAILED, job.name, detail=why)
-    elif failing:
-        found = _about(FindingCode.TASKS_FAILING, job, [tasks[-1].name for tasks in failing], why)
-        is_implied = all(_is_absent(state, tasks[-1].node_id) for tasks in failing)
-        yield replace(found, is_implied=is_implied)
-    if unhealthy:
-        names, why = [task.name for task in unhealthy], reworded(unhealthy[0].message)
-        is_implied = all(_is_absent(state, task.node_id) for task in unhealthy)
-        yield replace(_about(FindingCode.TASKS_UNHEALTHY, job, names, why), is_implied=is_implied)
-
-
-def _keeps_failing(job: Job, tasks: Sequence[Task], now_ms: int) -> bool:
-    """Return True if the slot is down after a failure, or is briefly up between repeated ones."""
-    newest = tasks[-1]
-    if newest.desired is not Desired.RUN or newest.state is TaskState.COMPLETED:
-        return False
-    if newest.state is TaskState.FAILED:
-        group = job.spec.groups.get(newest.group)
-        return group is not None and (job.spec.is_everywhere(group) or newest.slot < group.count)
-    if newest.state is TaskState.PENDING and is_failure(newest.state, newest.reason):
-        return True
-    if newest.serving and now_ms - newest.serving_since_ms >= SETTLED_MS:
-        return False
-    failed_attempts = {
-        (task.id, entry.attempt)
-        for task in tasks
-        if job.same_container(task.group, task.version, newest.version)
-        for entry in task.history
-        if (entry.state is TaskState.PENDING or entry.state in FAILED_STATES)
-        and is_failure(entry.state, entry.reason)
-        and now_ms - entry.at_ms < FLAP_WINDOW_MS
-    }
-    return len(failed_attempts) >= FLAP_FAILURES_MIN
-
-
-def _of_empty_slots(
-    state: ClusterState,
-    job: Job,
-    empty: Sequence[Unplaced],
-    by_slot: Mapping[tuple[str, int], list[Task]],
-    explanations: Sequence[Explanation],
-    omitted: _Omitted,
-) -> Iterator[Finding]:
-    by_place = {(one.group, slot): one for one in reversed(explanations) for slot in one.slots}
-    bereft = {place for place, tasks in by_slot.items() if _is_absent(state, tasks[-1].node_id)}
-    # A group that runs on every node gets a new slot when its only node fails.
-    bereft_groups = {
-        name
-        for name, _ in bereft
-        if name in job.spec.groups and job.spec.is_everywhere(job.spec.groups[name])
-    }
-    own = [
-        row
-        for row in empty
-        if (row.group, row.slot) not in bereft and row.group not in bereft_groups
-    ]
-    rows = own or empty
-    unplaced = [
-        row
-        for row in rows
-        if (why := by_place.get((row.group, row.slot))) is None
-        or why.kind is not ExplanationKind.WAITING
-    ]
-    code = FindingCode.TASKS_UNPLACED if unplaced else FindingCode.TASKS_WAITING
-    rows = unplaced or rows
-    why = by_place.get((rows[0].group, rows[0].slot))
-    detail = "" if why is None else why.summary.split(" cannot be placed: ", 1)[-1]
-    found = _about(code, job, [row.name for row in rows], detail)
-    if more := sum(omitted.get((job.id, row.group, row.slot), 0) for row in rows):
-        found = replace(found, name="", number=found.number + more)
-    yield replace(found, is_implied=not own)
-
-
 def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     for volume in watched_volumes(state, now_ms):
         data = volume.data
@@ -301,13 +329,17 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
                 data.backup_failure, OperationKind.BACKUP, data.name, volume.node
             )
             code, why = FindingCode.BACKUP_FAILED, f"{cause.why}; {why}"
+            if data.backup_failure.code is FailureCode.REPOSITORY_GONE:
+                why += f"; {cause.hint}"
         yield Finding(code, data.name, detail=why, is_implied=_is_absent(state, data.node_id))
 
 
 def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     for one in watched_sets(state, now_ms):
         if outlook := describe_outlook(state, one, now_ms):
-            yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), detail=outlook)
+            begun = running_failover(state, one)
+            name = "" if begun is None else begun.id
+            yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), name, 0, outlook)
         elif why := standby_problem(state, one, now_ms):
             code, is_implied = FindingCode.STANDBY_BEHIND, _is_absent(state, one.volume_set.node_id)
             yield Finding(code, one.reference(state), detail=why, is_implied=is_implied)
@@ -317,7 +349,8 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     """Yield the failovers that are not acknowledged, or were acknowledged before their message."""
     known = state.notifications
     for one in state.storage.failovers:
-        why = f"it moved from {one.source_name} to {one.target_name}; {describe_loss(one)}"
+        how = " automatically" if one.is_automatic else ""
+        why = f"it moved{how} from {one.source_name} to {one.target_name}; {describe_loss(one)}"
         finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, detail=why)
         is_due = (
             any(not target.is_heartbeat for target in known.targets.values())

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 import msgspec
 from aiohttp import web
 
-from cube.api import tracing
+from cube.api import local_view, tracing
 from cube.api.call import Api, Call, Kind, Reply, Route
 from cube.api.errors import PROBLEM_HEADER, Problem, encode_problem_header, problem_of
 from cube.api.limits.connection_guard import guard_of
@@ -226,6 +226,8 @@ def make_handler(route: Route) -> Answer:
                 await call.settle()
                 if call.blocks:  # the token may have expired while the query was blocked
                     call.recheck_access()
+                if route.path in local_view.PATHS:
+                    call.correct_state()
             response = await route.answer(call)
             request[INDEX] = call.state.index
             _compress_if_large(request, response)

@@ -24,6 +24,7 @@ from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, Fair
 from cube.api.limits.latest import Latest
 from cube.api.limits.shares import Lane, Shares
 from cube.api.limits.tool_slots import ToolSlots
+from cube.api.local_view import LocalView
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.query import flag, integer
 from cube.api.recorded_metrics import RecordedMetrics
@@ -231,6 +232,7 @@ class Api:
         self.plan_queue = FairQueue(QUEUED_PLANS_MAX)
         self.forecasts: Latest[Forecast] = Latest(clock)
         self.slots = SlotsOfJobs()
+        self.local_view = LocalView(cluster)
         self.rendered = RenderedTasks()
         self.nodes_in_order = Derived(nodes_in_order)
         self.nodes_by_member = Derived(nodes_by_member)
@@ -351,6 +353,10 @@ class Call:
         elif "wait" in query:
             raise Problem("bad_parameter", "wait requires index")
         self.state = cluster.state()
+
+    def correct_state(self) -> None:
+        """Add to `state` what this node knows but cannot record, if it has no quorum."""
+        self.state = self.api.local_view.of(self._state, self.api.now_ms())
 
     async def catch_up(self) -> None:
         """Update `state` to include every write acknowledged so far. May raise Unavailable."""

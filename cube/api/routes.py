@@ -323,7 +323,7 @@ _TRUST = (
 )  # fmt: skip
 
 _NOTIFICATIONS = (
-    _route("GET", "/v1/attention", _VIEWER, _READ, notifications.show_attention),
+    _route("GET", "/v1/attention", _VIEWER, _READ, notifications.show_attention, "job"),
     _route("GET", "/v1/notifications", _OPERATOR, _PAGE, notifications.list_targets),
     _route(
         "POST",

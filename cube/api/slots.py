@@ -31,6 +31,7 @@ from cube.scheduler.restart import Next, slot_history, up_to_date
 SUMMARIES_MAX = 2_000  # maximum number of jobs whose summaries are cached
 # maximum number of jobs whose slots are cached; clients rarely watch more jobs at once
 CACHED_JOBS_MAX = 256
+SET_UP_MS_MAX = 60_000  # a service's task that exits sooner may have been a set-up step
 # makes an unplaced slot sort after the tasks that previously ran in that slot
 _LAST = (1 << 63) - 1
 
@@ -100,13 +101,14 @@ class Tally(msgspec.Struct, frozen=True):
 
     `given_up` counts slots that will not be retried or can never start. `troubled` counts slots
     that have had a failure. `active` counts unfinished tasks, including tasks that are no longer
-    desired.
+    desired. `quit` counts the completed slots that were meant to keep serving.
     """
 
     counts: GroupCounts
     given_up: int = 0
     troubled: int = 0
     active: int = 0
+    quit: int = 0
 
 
 class JobSummary(msgspec.Struct, frozen=True):
@@ -356,13 +358,14 @@ def tally_group(
         return Tally(GroupCounts(count=spec.count, running=running), active=active), [], ()
     found = dict.fromkeys(SlotState, 0)
     unplaced: list[Unplaced] = []
-    healthy = given_up = troubled = out_of_memory = 0
-    wanted, unused = _wanted_slots(state, job, spec, by_slot)
+    healthy = given_up = troubled = out_of_memory = quit_count = 0
+    wanted, unused = wanted_slots(state, job, spec, by_slot)
     unused_count = sum(map(len, unused))
     for slot, slot_tasks in wanted:
         slot_state, is_over = state_of_slot(state, job, spec, slot_tasks)
         found[slot_state] += 1
         given_up += is_over
+        quit_count += slot_state is SlotState.COMPLETED and has_quit(job, spec, slot_tasks[-1])
         healthy += any(task.live and task.serving for task in slot_tasks)
         troubled += bool(slot_tasks) and _is_troubled(slot_tasks[-1])
         out_of_memory += any(
@@ -380,10 +383,10 @@ def tally_group(
         completed=found[SlotState.COMPLETED],
         out_of_memory=out_of_memory,
     )
-    return Tally(counts, given_up, troubled, active), unplaced, unused
+    return Tally(counts, given_up, troubled, active, quit_count), unplaced, unused
 
 
-def _wanted_slots(
+def wanted_slots(
     state: ClusterState, job: Job, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> tuple[list[tuple[int | None, list[Task]]], tuple[range, ...]]:
     """Return (slot number, tasks) for the group's desired slots, and ranges for the unused ones.
@@ -467,6 +470,18 @@ def state_of_slot(
     return SlotState.PENDING, False
 
 
+def has_quit(job: Job, spec: GroupSpec, completed: Task) -> bool:
+    """Return True if a task that has completed was meant to keep serving.
+
+    Compose files often have set-up steps that nothing marks as such. They have no ports and are
+    soon over.
+    """
+    if spec.one_shot or job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
+        return False
+    ran_ms = completed.finished_at_ms - (completed.started_at_ms or completed.finished_at_ms)
+    return bool(spec.ports or spec.ingress or spec.checks) or ran_ms >= SET_UP_MS_MAX
+
+
 def _is_troubled(newest: Task) -> bool:
     return (
         newest.attempt > 1
@@ -479,8 +494,8 @@ def _is_troubled(newest: Task) -> bool:
 def job_status(job: Job, tallies: Iterable[Tally], orphans: int = 0) -> JobStatus:
     """Return a job's overall status. `orphans` counts the unfinished tasks of removed groups.
 
-    A service or system job is `running` if every slot is either serving or has completed and will
-    not be restarted. The job is `pending` if no slot is serving and nothing has failed. It is
+    A service or system job is `running` if every slot is either serving or has completed as
+    intended. The job is `pending` if no slot is serving and nothing has failed. It is
     `failed` if Cube has stopped retrying every slot, and `degraded` otherwise.
     """
     all_tallies = list(tallies)
@@ -494,6 +509,8 @@ def job_status(job: Job, tallies: Iterable[Tally], orphans: int = 0) -> JobStatu
     completed = sum(tally.counts.completed for tally in all_tallies)
     if count and completed == count:
         return JobStatus.COMPLETED
+    if any(tally.quit for tally in all_tallies):
+        return JobStatus.DEGRADED
     if healthy + completed >= count and (count or job.spec.type is JobType.SERVICE):
         return JobStatus.RUNNING
     if count and sum(tally.given_up for tally in all_tallies) == count:

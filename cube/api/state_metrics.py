@@ -20,6 +20,7 @@ from cube.api.slots import JobStatus, JobSummary
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.volume_backups import BackupStatus, WatchedVolume, watched_volumes
 from cube.model.diagnostics.volume_standbys import StandbyStatus, WatchedSet, watched_sets
+from cube.model.findings import Finding
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.launch import TaskStats
@@ -124,7 +125,13 @@ METRICS = (
         "reason",
     ),
     _cluster("cube_deployments", "Jobs by the status of their newest deployment.", "status"),
-    _cluster("cube_warnings", "Warnings that cube status shows."),
+    _cluster(
+        "cube_problems",
+        "1 for each problem that cube status shows. The subject is a job, node, volume, site or topic.",
+        "code",
+        "subject",
+    ),
+    _cluster("cube_warnings", "Warnings and notes about the cluster itself."),
     _cluster(
         "cube_backup_timestamp_seconds",
         "When the latest automatic backup was saved; 0 if there is none.",
@@ -208,8 +215,9 @@ METRICS = (
 class MetricInputs(msgspec.Struct, frozen=True):
     """A snapshot of all the inputs from which the metrics are computed.
 
-    `summaries` covers the listed jobs. `summaries`, `pending` and `warnings` are empty unless this
-    node is the leader. `use` holds the resource usage of this node's tasks, by job and task name.
+    `summaries` covers the listed jobs. `summaries`, `pending`, `problems` and `warnings` are empty
+    unless this node is the leader. `use` holds the resource usage of this node's tasks, by job and
+    task name.
     """
 
     state: ClusterState
@@ -221,6 +229,7 @@ class MetricInputs(msgspec.Struct, frozen=True):
     use: Mapping[tuple[str, str], TaskStats] = {}
     summaries: Sequence[tuple[Job, JobSummary]] = ()
     pending: Mapping[str, int] = {}
+    problems: Sequence[Finding] = ()
     warnings: int = 0
     now_ms: int = 0  # cluster time
 
@@ -347,6 +356,9 @@ def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...],
         "cube_tasks": Counter((task.job, task.state.value) for task in state.tasks.values()),
         "cube_scheduler_pending_tasks": _labelled(inputs.pending),
         "cube_deployments": _labelled(Counter(newest)),
+        "cube_problems": {
+            (one.code.value, one.subject): 1 for one in inputs.problems if not one.is_expected
+        },
         "cube_warnings": _unlabelled(inputs.warnings),
         "cube_backup_timestamp_seconds": _unlabelled(saved_ms / 1000),
         "cube_site_certificate_expiry_timestamp_seconds": _certificate_expiries(state),

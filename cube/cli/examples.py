@@ -88,6 +88,7 @@ EXAMPLES: dict[str, str] = {
     "why": """
         cube why shop  # why is it not running?
         cube why shop.web.0
+        cube why  # list all problems
         """,
     "scale": """
         cube scale shop/web=5

@@ -49,6 +49,7 @@ from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
 from cube.model.views.nodes import NodeChanged, NodeStatsView, NodeView
+from cube.model.views.notifications import AttentionView
 from cube.model.views.services import ServiceView
 from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
 from cube.model.views.tasks import LogLine, TaskChanged, TaskSignalled, TaskView
@@ -67,6 +68,17 @@ class Client(NotificationClient, VolumeClient):
 
     def status(self) -> StatusView:
         return self._get("/v1/status", StatusView)
+
+    def attention(self, job: str = "") -> AttentionView:
+        """List the problems of the cluster, or those that concern one job."""
+        try:
+            return self._get("/v1/attention", AttentionView, given(job=job))
+        except ApiProblem as problem:
+            if problem.code != "unknown_parameter":
+                raise
+        # An agent of release 0.3.0 cannot filter the list.
+        items = self._get("/v1/attention", AttentionView).items
+        return AttentionView(tuple(one for one in items if one.subject == job), 0)
 
     def is_alive(self) -> bool:
         """Return True if the agent's liveness check passes. Raise NoAgent if it is unreachable."""

@@ -35,6 +35,15 @@ def disk_free_bytes(path: str) -> int | None:
         return None
 
 
+def disk_inodes(path: str) -> tuple[int, int] | None:
+    """Return the free and the total inodes at `path`, or None if they are unlimited or unknown."""
+    try:
+        disk = os.statvfs(path)
+    except OSError:
+        return None
+    return (disk.f_favail, disk.f_files) if disk.f_files else None
+
+
 def disk_space(path: str) -> DiskSpace | None:
     """Return the total and free disk space available to users at `path`, or None on error."""
     try:

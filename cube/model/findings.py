@@ -1,6 +1,6 @@
 """The problems that need an operator's attention, and their wording.
 
-cube.api.attention finds them. The dashboard and notifications both show them through `describe`.
+cube.api.attention finds them. Every report shows them through `describe`.
 """
 
 from __future__ import annotations
@@ -19,26 +19,30 @@ class FindingCode(enum.StrEnum):
     NO_QUORUM = "no_quorum"  # the node that has no contact with a leader
     NODE_DOWN = "node_down"  # the node
     NODE_SILENT = "node_silent"  # the node
-    FAILOVER_POSSIBLE = "failover_possible"  # the volume, whose node is gone
+    FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is the failover's id
+    ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
+    TASKS_DOWN = "tasks_down"  # the job; no other code explains why its tasks do not serve
     TASKS_FAILING = "tasks_failing"  # the job
     JOB_FAILED = "job_failed"  # the job
     ROLLOUT_FAILED = "rollout_failed"  # the job; `number` is the version
     RUN_FAILED = "run_failed"  # the cron job; `number` is the run
+    RUN_STUCK = "run_stuck"  # the cron job; `number` is the run
     TASKS_UNPLACED = "tasks_unplaced"  # the job
     TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
     TASKS_WAITING = "tasks_waiting"  # the job
+    OUT_OF_MEMORY = "out_of_memory"  # the job
     STANDBY_BEHIND = "standby_behind"  # the volume
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     CERTIFICATE = "certificate"  # the host name
-    WARNING = "warning"  # the Topic of a warning in `cube status`
+    WARNING = "warning"  # the Topic, or the `problem` of a finding that it stands in for
     AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version
 
 
 class Topic(enum.StrEnum):
-    """The subject of a warning in `cube status`."""
+    """The subject of a warning, which is a finding that an agent has already put into words."""
 
     LOG = "log"
     VOTERS = "voters"
@@ -64,9 +68,13 @@ class Topic(enum.StrEnum):
 class Finding(msgspec.Struct, frozen=True):
     """One problem.
 
-    `name` is the task if exactly one task is affected, or the job that serves a host name. `number`
-    counts tasks unless FindingCode says otherwise. `detail` quotes the cause as it was reported.
-    `is_implied` means that a node's failure explains the problem, so it needs no message of its own.
+    `name` is the task if exactly one task is affected, the job that serves a host name, or the jobs
+    that a node's failure affects. `number` counts tasks unless FindingCode says otherwise. `detail`
+    quotes the cause as it was reported.
+
+    The other fields decide when the problem is announced. `is_implied` means that a node's failure
+    explains it, and `is_expected` that planned work does; neither needs a message. `is_outage` means
+    that clients cannot use a service. `since_ms` is when it began, or 0 if the state does not say.
     """
 
     code: FindingCode
@@ -75,11 +83,26 @@ class Finding(msgspec.Struct, frozen=True):
     number: int = 0
     detail: str = ""
     is_implied: bool = False
+    is_expected: bool = False
+    is_outage: bool = False
+    since_ms: int = 0
+
+    @property
+    def problem(self) -> str:
+        """Return an id that stays the same while the problem lasts, even if its cause changes."""
+        if self.code in _TASK_VERBS or self.code is FindingCode.JOB_FAILED:
+            return f"tasks/{self.subject}"
+        if self.code is FindingCode.WARNING:
+            subject = self.subject.partition("#")[0]
+            return subject if "/" in subject else f"warning/{subject}"
+        return self.key
 
     @property
     def key(self) -> str:
-        """Return an id that stays the same while the problem lasts, even if it gets worse."""
+        """Return the id under which the state records an announcement. It must never change."""
         version = f".v{self.number}" if self.code is FindingCode.ROLLOUT_FAILED else ""
+        if self.code is FindingCode.TASKS_DOWN:
+            version = f"#{self.number}"
         if self.code is FindingCode.FAILED_OVER:
             version = f".{self.name}"
         return f"{_FAMILIES.get(self.code, self.code.value)}/{self.subject}{version}"
@@ -96,6 +119,7 @@ _FAMILIES = {
     FindingCode.BACKUP_LATE: "backup",
 }
 _TASK_VERBS = {
+    FindingCode.TASKS_DOWN: ("is not serving", "are not serving"),
     FindingCode.TASKS_FAILING: ("keeps failing", "keep failing"),
     FindingCode.TASKS_UNPLACED: ("cannot be placed", "cannot be placed"),
     FindingCode.TASKS_UNHEALTHY: ("is unhealthy", "are unhealthy"),
@@ -103,7 +127,7 @@ _TASK_VERBS = {
 }
 _STANDBY_TEXTS = {
     FindingCode.FAILOVER_POSSIBLE: ("the node of volume {} is gone", "cube volume failover {}"),
-    FindingCode.FAILED_OVER: ("volume {} failed over, and gave up writes", "cube volume ack {}"),
+    FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
     FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),
 }
 
@@ -124,12 +148,15 @@ def describe(finding: Finding) -> Description:
     job = f"cube why {subject}", f"jobs/{subject}"
     match finding.code:
         case FindingCode.NO_QUORUM:
-            silent = f"not responding: {detail}; start their agents again; " if detail else ""
-            why = f"{silent}running tasks keep running, but nothing can be changed or replaced"
-            return Description(f"no quorum, as seen from {subject}", why, "cube status", "cluster")
+            summary = f"no quorum, as seen from {subject}"
+            return Description(summary, detail, "cube status", "cluster")
         case FindingCode.NODE_DOWN:
-            why = "its tasks are placed on other nodes, except those with a volume on it"
-            return Description(f"{subject} is down", why, *node)
+            why = detail or "its tasks are placed on other nodes, except those with a volume on it"
+            jobs = f"down with it: {finding.name}; " if finding.name else ""
+            return Description(f"{subject} is down", jobs + why, *node)
+        case FindingCode.ENGINE_DOWN:
+            jobs = f"; this affects {finding.name}" if finding.name else ""
+            return Description(f"{subject} cannot run tasks", detail + jobs, *node)
         case FindingCode.NODE_SILENT:
             why = detail or "if it stays silent, its tasks are placed on other nodes"
             return Description(f"{subject} is not responding", why, *node)
@@ -137,16 +164,23 @@ def describe(finding: Finding) -> Description:
             summary = f"the disk of {subject} is nearly full"
             return Description(summary, detail, f"cube node gc {subject}", node[1])
         case (
-            FindingCode.TASKS_FAILING
+            FindingCode.TASKS_DOWN
+            | FindingCode.TASKS_FAILING
             | FindingCode.TASKS_UNPLACED
             | FindingCode.TASKS_UNHEALTHY
             | FindingCode.TASKS_WAITING
         ):
             one, many = _TASK_VERBS[finding.code]
-            who = f"{finding.name} {one}" if number == 1 else f"{number} tasks of {subject} {many}"
+            task = finding.name or f"1 task of {subject}"
+            who = f"{task} {one}" if number == 1 else f"{number} tasks of {subject} {many}"
             if finding.code is FindingCode.TASKS_UNHEALTHY:
                 return Description(who, detail, f"cube logs {finding.name or subject}", job[1])
             return Description(who, detail, *job)
+        case FindingCode.OUT_OF_MEMORY:
+            return Description(f"{finding.name or subject} ran out of memory", detail, *job)
+        case FindingCode.RUN_STUCK:
+            summary = f"run {number} of {subject} has not finished"
+            return Description(summary, detail, f"cube logs {subject}", job[1])
         case FindingCode.JOB_FAILED:
             return Description(f"{subject} failed", detail, *job)
         case FindingCode.ROLLOUT_FAILED:
@@ -161,6 +195,8 @@ def describe(finding: Finding) -> Description:
             return Description(summary, detail, f"cube volume backup {subject}", "volumes")
         case FindingCode.FAILOVER_POSSIBLE | FindingCode.FAILED_OVER | FindingCode.STANDBY_BEHIND:
             summary, command = (text.format(subject) for text in _STANDBY_TEXTS[finding.code])
+            if finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name:
+                command = f"cube volume history {subject}"
             return Description(summary, detail, command, "volumes")
         case FindingCode.CERTIFICATE:
             summary = f"no new certificate for {subject}"

@@ -60,6 +60,7 @@ class NotifyLoop:
         self._clock = clock
         self._damper = Damper()
         self._search_due_ms = 0
+        self._has_led = False
         self._quorum = QuorumWatch()
         # keyed by name and creation time, so that a replaced target starts afresh
         self._couriers: dict[tuple[str, int], _Courier] = {}
@@ -76,10 +77,15 @@ class NotifyLoop:
         cluster, clock = self._cluster, self._clock
         status, state, own_id = cluster.log_status(), cluster.state(), cluster.node_id()
         members = () if status.quorum else cluster.members()
-        lost = lost_quorum(state, own_id, status, members)
+        lost = lost_quorum(state, own_id, status, members, clock.now_ms())
         reports = lost is not None and is_reporter(state, own_id, members)
         self._quorum.step(lost, clock.now_ms(), clock.monotonic_ms(), reports=reports)
         leads = status.leads and status.quorum
+        if leads and not self._has_led:
+            # Deliveries that failed while this node was cut off must not delay the next ones.
+            for courier in self._couriers.values():
+                courier.due_ms = 0
+        self._has_led = leads
         if leads:
             await self._announce(state)
         else:
@@ -105,7 +111,7 @@ class NotifyLoop:
             return
         now_ms = max(state.now_ms, self._clock.now_ms())
         found = self._find(state, now_ms)
-        change = self._damper.step(known, found, now_ms, began_ms, owners(state.apps))
+        change = self._damper.step(known, found, now_ms, began_ms, owners(state.apps), state.level)
         took_ms = self._clock.monotonic_ms() - began_ms
         self._search_due_ms = began_ms + min(took_ms * REST_FACTOR, REST_MS_MAX)
         if change is not None:

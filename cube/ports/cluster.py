@@ -20,6 +20,7 @@ from cube.model.commands import (
     SetDrain,
     SetNodeStatus,
     SubmitJob,
+    TaskReport,
 )
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
@@ -182,6 +183,10 @@ class Cluster(Protocol):
 
     def warnings_by_topic(self) -> Mapping[Topic, Sequence[str]]:
         """Return the same warnings as warnings(), grouped by what they are about."""
+        ...
+
+    def own_reports(self) -> tuple[TaskReport, ...]:
+        """Return the status of each of this node's tasks that the state does not reflect yet."""
         ...
 
     def node_id(self) -> NodeId:

@@ -15,7 +15,7 @@ import msgspec
 
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import ReportTasks
+from cube.model.commands import ReportTasks, TaskReport
 from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
@@ -41,6 +41,7 @@ from cube.worker.core import instructions as do
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
+from cube.worker.core.reports import is_reflected
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.launch_networks import LaunchNetworks
@@ -264,6 +265,11 @@ class WorkerLoop:
         if lease is not None and state.index >= lease[1]:
             self._lease = None
             self._inputs.put_nowait(i.Leased(lease[0]))
+
+    def unrecorded(self) -> tuple[TaskReport, ...]:
+        """Return the status of each task that the cluster state does not reflect yet."""
+        tasks = self._worker.tasks.values()
+        return tuple(one.view for one in tasks if one.task and not is_reflected(one.task, one.view))
 
     # Leases
 

@@ -102,6 +102,8 @@ class FakeCluster:
         self.warning_messages: tuple[str, ...] = ()  # the messages that warnings() returns
         # the crashing agent components that this node reports (MemberStats.failing)
         self.failing = ""
+        self.reports: tuple[c.TaskReport, ...] = ()  # the result of own_reports()
+        self.silent: set[NodeId] = set()  # nodes that only gossip knows to be dead
         self.local_tasks = FakeLocalTasks()
         self.node_gc = FakeNodeGc()
         self.failures = FakeFailures()
@@ -186,6 +188,9 @@ class FakeCluster:
     def warnings_by_topic(self) -> dict[Topic, tuple[str, ...]]:
         return {Topic.AGENTS: self.warning_messages}
 
+    def own_reports(self) -> tuple[c.TaskReport, ...]:
+        return self.reports
+
     def node_id(self) -> NodeId:
         return self.id
 
@@ -195,7 +200,8 @@ class FakeCluster:
                 node_id=node.id,
                 name=node.name,
                 state="alive"
-                if node.id in self.responding or node.status is not NodeStatus.DOWN
+                if node.id in self.responding
+                or (node.status is not NodeStatus.DOWN and node.id not in self.silent)
                 else "dead",
                 incarnation=1,
                 gossip_address=node.facts.gossip_address,

@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from cube.api.call import Call
 from cube.api.handlers.jobs.jobs import summaries
+from cube.api.handlers.notifications import problems
 from cube.api.slots import JobSummary
 from cube.api.state_metrics import METRICS, MetricInputs, Samples, samples_of
 from cube.model.cluster import Job
@@ -75,6 +76,7 @@ async def show_metrics(call: Call) -> web.Response:
         use=use,
         summaries=job_summaries,
         pending=await _pending(call, job_summaries) if is_leader else {},
+        problems=await problems(call) if is_leader else (),
         warnings=len(cluster.warnings()) if is_leader else 0,
         now_ms=call.api.clock.now_ms(),
     )

@@ -6,11 +6,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from cube.api import query
-from cube.api.attention import findings
+from cube.api import attention, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
+from cube.api.lookup import find_job
 from cube.api.render import rfc3339
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
@@ -60,23 +60,37 @@ class TargetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def show_attention(call: Call) -> Reply[AttentionView]:
     """List the problems that need attention, most urgent first."""
-    cluster, state = call.api.cluster, call.state
-    # Warnings could reveal other applications' jobs and sites.
-    warnings = {} if call.identity.app else cluster.warnings_by_topic()
-    now_ms = call.api.now_ms()
-    # The shared cache of slots belongs to the event loop.
-    found = await call.in_thread(
-        lambda: findings(state, now_ms, warnings, SlotsOfJobs(), cluster.explain)
-    )
-    lost = lost_quorum(state, cluster.node_id(), cluster.log_status(), cluster.members())
-    found = found if lost is None else [lost, *found]
+    found = await problems(call)
+    if "job" in call.query:
+        job = find_job(call.state, call.query["job"])
+        found = [one for one in found if attention.concerns(call.state, one, job)]
     views = tuple(_finding_view(one) for one in found[:FINDINGS_SHOWN_MAX])
     return call.json(AttentionView(views, len(found) - len(views)))
 
 
+async def problems(call: Call) -> list[Finding]:
+    """Return the problems that the caller may see."""
+    cluster, state, now_ms = call.api.cluster, call.state, call.api.now_ms()
+    # Warnings could reveal other applications' jobs and sites.
+    warnings = {} if call.identity.app else cluster.warnings_by_topic()
+    lost = lost_quorum(state, cluster.node_id(), cluster.log_status(), cluster.members(), now_ms)
+    # The scheduler's explanations say what a leader is about to do.
+    explain: attention.Explain = cluster.explain if lost is None else lambda _state, _job: []
+    # The shared cache of slots belongs to the event loop.
+    found = await call.in_thread(
+        lambda: attention.findings(state, now_ms, warnings, SlotsOfJobs(), explain)
+    )
+    return attention.shown(found, lost)
+
+
 def _finding_view(finding: Finding) -> FindingView:
-    words = msgspec.structs.asdict(describe(finding))
-    return FindingView(key=finding.key, code=finding.code.value, subject=finding.subject, **words)
+    return FindingView(
+        key=finding.problem,
+        code=finding.code.value,
+        subject=finding.subject,
+        expected=finding.is_expected,
+        **msgspec.structs.asdict(describe(finding)),
+    )
 
 
 async def list_targets(call: Call) -> Reply[Page[NotifyTargetView]]:

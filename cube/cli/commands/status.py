@@ -10,21 +10,20 @@ from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
 from cube.cli.commands.tasks.ps import present, print_tasks
-from cube.cli.commands.volume_list import standby_notes
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
-from cube.cli.job_state import from_cluster, has_checks, has_volumes, rollout_summary
-from cube.cli.output import Style, age, note, out, raw, table
+from cube.cli.job_state import from_cluster, has_checks, rollout_summary
+from cube.cli.output import Style, age, note, out, table
+from cube.cli.problems import print_problems, print_with_problems
 from cube.cli.waiting.failures import logs_command
 from cube.client.client import Client
-from cube.model.units import format_size, plural
+from cube.model.units import format_size
 from cube.model.views.jobs import GroupCounts, JobView
 from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskView
 
 BAR_CELLS = 10
 RUNS_SHOWN = 5  # number of cron runs shown; `cube job runs` lists them all
-STANDBY_WARNINGS_SHOWN = 10
 
 
 @command("status")
@@ -33,7 +32,8 @@ def status(settings: Settings, job: str | None) -> None:
     """Show the cluster, or one job with its groups and tasks."""
     client = settings.client
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/jobs/{job}" if job else "/v1/status"))
+        body = client.read_raw(f"/v1/jobs/{job}" if job else "/v1/status")
+        print_with_problems(body, client.attention(job or ""))
         return
     if job:
         _print_job(settings, client, client.job(job))
@@ -56,27 +56,15 @@ def _print_cluster(settings: Settings, client: Client) -> None:
     _print_reserved_resources(nodes)
     if cluster.last_backup_at:
         out(f"Last backup {age(cluster.last_backup_at)} ago")
-    for warning in cluster.warnings:
-        out(f"! {warning}")
+    print_problems(client.attention(), "cube status")
     if jobs:
         out()
         print_jobs(settings, jobs)
         for rollout in client.deployments(latest=True):
             if summary := rollout_summary(rollout):
                 out(f"{rollout.job}: {summary}")
-    for found in jobs:
-        waiting = sum(group.pending + group.failed for group in found.groups.values())
-        if waiting and found.status in ("pending", "degraded", "failed"):
-            out(f"! {plural(waiting, 'task')} of {found.name} not running: cube why {found.name}")
-        if killed := _out_of_memory(found):
-            out(f"! {plural(killed, 'task')} of {found.name} out of memory: cube why {found.name}")
     first = first_job([node.drivers for node in nodes])
     note("next: cube ps   cube node ls" if jobs else f"no jobs yet. next: {first}")
-
-
-def _out_of_memory(job: JobView) -> int:
-    """Return the number of running tasks whose processes are being killed by the OOM killer."""
-    return sum(group.out_of_memory for group in job.groups.values())
 
 
 def _print_reserved_resources(nodes: list[NodeView]) -> None:
@@ -106,15 +94,6 @@ def _print_rollout(client: Client, job: JobView) -> None:
         out(summary)
 
 
-def _print_standby_warnings(client: Client, job: JobView) -> None:
-    volumes = client.volumes() if has_volumes(job) else []
-    lines = standby_notes([volume for volume in volumes if volume.job == job.name])
-    for line in lines[:STANDBY_WARNINGS_SHOWN]:
-        out(f"! {clean(line)}")
-    if more := len(lines[STANDBY_WARNINGS_SHOWN:]):
-        out(f"! {more} more standbys or failovers need attention; see cube volume ls")
-
-
 def _healthy_or_completed(
     job: JobView, name: str, counts: GroupCounts, tasks: Sequence[TaskView]
 ) -> str:
@@ -138,7 +117,8 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     tasks = present(client.tasks(job.name, one_offs=True))
     if not runs_to_completion:
         _print_rollout(client, job)
-    _print_standby_warnings(client, job)
+    problems = client.attention(job.name)
+    print_problems(problems, "cube status")
     rows = [
         [
             name,
@@ -176,6 +156,5 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     if job.type == "cron":
         note(next_run(job))
         return
-    waiting = sum(group.pending + group.failed for group in job.groups.values())
-    has_problems = waiting or _out_of_memory(job)
+    has_problems = problems.items or any(group.pending for group in job.groups.values())
     note(f"next: cube why {job.name}" if has_problems else f"next: cube logs {job.name}")

@@ -6,7 +6,10 @@ import msgspec
 
 
 class FindingView(msgspec.Struct, frozen=True, kw_only=True):
-    """A problem. `key` stays the same while it lasts, and `page` is a path in the dashboard."""
+    """A problem. `key` stays the same while it lasts, and `page` is a path in the dashboard.
+
+    `expected` marks a mere note, about planned work for example. Warnings can share a key.
+    """
 
     key: str
     code: str
@@ -15,6 +18,7 @@ class FindingView(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
     command: str
     page: str
+    expected: bool = False
 
 
 class AttentionView(msgspec.Struct, frozen=True):

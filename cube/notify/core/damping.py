@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from cube.model.commands import RecordFindings
-from cube.model.findings import Finding, FindingCode, Topic
+from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, describe
+from cube.model.levels import LEVEL, SINCE
 from cube.model.notifications import CHANGES_MAX, OPEN_MAX, Notice, Notifications
 from cube.model.security.apps import NameKind
 
@@ -21,40 +24,45 @@ DELAYS_MS = {
     FindingCode.NODE_SILENT: 20_000,
     FindingCode.FAILOVER_POSSIBLE: 0,
     FindingCode.FAILED_OVER: 0,
+    FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,
+    FindingCode.TASKS_DOWN: 40_000,
     FindingCode.TASKS_FAILING: 15_000,
     FindingCode.JOB_FAILED: 0,
     FindingCode.ROLLOUT_FAILED: 0,
     FindingCode.RUN_FAILED: 0,
+    FindingCode.RUN_STUCK: 0,
+    FindingCode.OUT_OF_MEMORY: 0,
     FindingCode.TASKS_UNPLACED: 30_000,
     FindingCode.TASKS_UNHEALTHY: 60_000,
-    FindingCode.TASKS_WAITING: 900_000,
+    FindingCode.TASKS_WAITING: 60_000,
     FindingCode.STANDBY_BEHIND: 60_000,
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
     FindingCode.WARNING: 60_000,
 }
-# These warnings describe planned work, or repeat the message about a node.
-QUIET_TOPICS = frozenset(
-    {Topic.VOTERS, Topic.MASS_FAILURE, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES}
-)
+# An outage must be announced within a minute. Health checks and the probes of the network have
+# used a part of that time before there is a finding.
+OUTAGE_DELAY_MS = 40_000
+OUTAGE_DELAYS_MS = {FindingCode.TASKS_UNHEALTHY: 20_000, FindingCode.WARNING: 20_000}
 CLEAR_MS = 10_000  # how long a problem must be absent before it is over
 CLEAR_FACTOR = 6  # applied for each earlier announcement within FLAP_WINDOW_MS
 CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
-# After this many notices within BURST_MS, only URGENT_CODES are announced without waiting.
+# After this many notices within BURST_MS, only outages and URGENT_CODES are announced at once.
 BURST_NOTICES, BURST_MS = 10, 600_000
-URGENT_CODES = (FindingCode.NODE_DOWN, FindingCode.FAILOVER_POSSIBLE, FindingCode.FAILED_OVER)
+NODE_CODES = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT, FindingCode.ENGINE_DOWN)
+URGENT_CODES = (*NODE_CODES, FindingCode.FAILOVER_POSSIBLE, FindingCode.FAILED_OVER)
 # The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
 # deployer could silence every other message by submitting jobs that fail.
 JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
 
 
-def clear_after_ms(key: str, notices: Sequence[Notice], now_ms: int) -> int:
+def clear_after_ms(problem: str, notices: Sequence[Notice], now_ms: int) -> int:
     """Return how long the problem must be absent before it is over."""
     announced = sum(
-        any(finding.key == key for finding in notice.opened)
+        any(finding.problem == problem for finding in notice.opened)
         for notice in notices
         if 0 <= now_ms - notice.at_ms < FLAP_WINDOW_MS
     )
@@ -64,7 +72,8 @@ def clear_after_ms(key: str, notices: Sequence[Notice], now_ms: int) -> int:
 class Damper:
     """The times at which problems appeared and disappeared.
 
-    A new leader starts with none, which delays messages but neither loses nor repeats any.
+    A new leader starts with none. That can delay a message, unless the finding says when its problem
+    began, but it neither loses nor repeats any.
     """
 
     def __init__(self) -> None:
@@ -78,38 +87,87 @@ class Damper:
         now_ms: int,
         monotonic_ms: int,
         owners: Mapping[str, str],
+        level: int = LEVEL,
     ) -> RecordFindings | None:
         """Return the changes that are due, or None.
 
-        `now_ms` is cluster time, and `owners` maps names to their applications.
+        `now_ms` is cluster time, `owners` maps names to their applications, and `level` is the
+        cluster's feature level.
         """
-        keys = {finding.key for finding in found}
-        wanted = [finding for finding in found if _is_announced(finding)]
-        present = self._present_since_ms = {
-            one.key: self._present_since_ms.get(one.key, monotonic_ms) for one in wanted
-        }
+        problems = {finding.problem for finding in found}
         absent = self._absent_since_ms = {
             key: self._absent_since_ms.get(key, monotonic_ms)
-            for key in known.open
-            if key not in keys
+            for key, one in known.open.items()
+            if one.problem not in problems
         }
         closed = [
             key
             for key, since_ms in absent.items()
-            if monotonic_ms - since_ms >= clear_after_ms(key, known.notices, now_ms)
+            if monotonic_ms - since_ms
+            >= clear_after_ms(known.open[key].problem, known.notices, now_ms)
         ][:CHANGES_MAX]
+        news = _news(found, list(known.open.values()))
+        present = self._present_since_ms = {
+            one.problem: self._present_since_ms.get(one.problem, monotonic_ms) for one in news
+        }
         due = [
             one
-            for one in wanted
-            if one.key not in known.open and monotonic_ms - present[one.key] >= DELAYS_MS[one.code]
+            for one in news
+            if not one.is_implied
+            and max(monotonic_ms - present[one.problem], now_ms - (one.since_ms or now_ms))
+            >= _delay_ms(one)
         ]
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
         opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
-        is_urgent = any(one.code in URGENT_CODES for one in opened)
+        is_urgent = any(one.is_outage or one.code in URGENT_CODES for one in opened)
         if not (opened or closed) or (recent >= BURST_NOTICES and not is_urgent):
             return None
-        return RecordFindings(tuple(opened), tuple(closed))
+        return RecordFindings(tuple(_recorded(one, level) for one in opened), tuple(closed))
+
+
+def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Finding]:
+    """Return one finding for each problem that is not announced, or that has grown into an outage.
+
+    An implied problem is included until a node's problem is announced. Otherwise, a node that keeps
+    coming back in time could hide an outage for ever.
+    """
+    sizes: dict[str, int] = {}
+    for one in announced:
+        sizes[one.problem] = max(sizes.get(one.problem, 0), one.number)
+    has_node = any(one.code in NODE_CODES for one in announced)
+    news: dict[str, Finding] = {}
+    for one in found:
+        if one.is_expected or one.code not in DELAYS_MS or (one.is_implied and has_node):
+            continue
+        if (first := news.get(one.problem)) is not None:
+            news[one.problem] = replace(first, detail=f"{first.detail}; {one.detail}")
+        elif one.problem not in sizes:
+            news[one.problem] = one
+        elif one.is_outage and one.number > sizes[one.problem]:
+            # The first announcement stays open, so this one needs another key.
+            if one.code is FindingCode.WARNING:
+                news[one.problem] = replace(one, subject=f"{one.subject}#{one.number}")
+            else:
+                news[one.problem] = replace(one, code=FindingCode.TASKS_DOWN)
+    return list(news.values())
+
+
+def _delay_ms(finding: Finding) -> int:
+    delay_ms = DELAYS_MS[finding.code]
+    if finding.is_outage:
+        return min(delay_ms, OUTAGE_DELAYS_MS.get(finding.code, OUTAGE_DELAY_MS))
+    return delay_ms
+
+
+def _recorded(finding: Finding, level: int) -> Finding:
+    """Return the finding as the log holds it. A code that some node lacks becomes a warning."""
+    code, subject, detail = finding.code, finding.subject, finding.detail
+    if SINCE.get(f"FindingCode.{code.name}", 0) > level:
+        words = describe(finding)
+        code, subject = FindingCode.WARNING, f"{finding.problem}#{finding.number}"
+        detail = f"{words.summary}; {words.detail}"
+    return Finding(code, subject, finding.name, finding.number, detail[:DETAIL_CHARS_MAX])
 
 
 def _admitted(
@@ -142,10 +200,14 @@ def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
             FindingCode.NO_QUORUM
             | FindingCode.NODE_DOWN
             | FindingCode.NODE_SILENT
+            | FindingCode.ENGINE_DOWN
             | FindingCode.DISK_FULL
-            | FindingCode.WARNING
         ):
             return None
+        case FindingCode.WARNING:
+            kind, _, subject = finding.problem.partition("/")
+            is_of_job = kind not in (FindingCode.WARNING, FindingCode.ENGINE_DOWN)
+            return owners.get(NameKind.JOB.of(subject), "") if is_of_job else None
         case (
             FindingCode.BACKUP_FAILED
             | FindingCode.BACKUP_LATE
@@ -158,8 +220,3 @@ def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
             return owners.get(NameKind.JOB.of(finding.name), "")
         case _:
             return owners.get(NameKind.JOB.of(finding.subject), "")
-
-
-def _is_announced(finding: Finding) -> bool:
-    is_quiet = finding.code is FindingCode.WARNING and finding.subject in QUIET_TOPICS
-    return finding.code in DELAYS_MS and not finding.is_implied and not is_quiet

@@ -4,26 +4,59 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Node
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import NodeId
 from cube.model.notifications import NO_NOTIFICATIONS, NOTICES_MAX, Notice, Notifications
+from cube.model.units import listed
 from cube.notify.core.damping import Damper
 from cube.ports.cluster import MemberView, silent_voters
 from cube.ports.log import LogStatus
 
+RESTART_MS = 30_000  # how long a planned restart of an agent may take before it counts as silence
+NAMED_MAX = 10
+
+
+def is_restarting(node: Node, now_ms: int) -> bool:
+    """Return True if the node's agent is in a planned restart that has not taken too long."""
+    return now_ms < min(node.restarting_until_ms, node.status_at_ms + RESTART_MS)
+
 
 def lost_quorum(
-    state: ClusterState, own_id: NodeId, status: LogStatus, members: Sequence[MemberView]
+    state: ClusterState,
+    own_id: NodeId,
+    status: LogStatus,
+    members: Sequence[MemberView],
+    now_ms: int,
 ) -> Finding | None:
     """Return a finding if this node has no contact with a majority of the voters."""
     if status.quorum:
         return None
-    own = state.nodes.get(own_id)
-    names = {node.facts.member: node.name for node in state.nodes.values()}
-    silent = silent_voters(status, members, "" if own is None else own.facts.member)
-    detail = ", ".join(sorted(names.get(address, address) for address in silent))
-    return Finding(FindingCode.NO_QUORUM, state.name_of_node(own_id), detail=detail)
+    own, own_name = state.nodes.get(own_id), state.name_of_node(own_id)
+    nodes = {node.facts.member: node for node in state.nodes.values()}
+    voters = silent_voters(status, members, "" if own is None else own.facts.member)
+    silent = {nodes[address].name if address in nodes else address for address in voters}
+    silent |= {
+        state.nodes[one.node_id].name
+        for one in members
+        if one.state != "alive" and one.node_id in state.nodes
+    }
+    leased = sorted(
+        job.name
+        for job in state.jobs.values()
+        if job.listed and not job.stopped and any(g.is_leased for g in job.spec.groups.values())
+    )
+    parts = [
+        status.fault and f"{own_name} cannot write its log: {status.fault}",
+        silent and f"not responding: {listed(sorted(silent), NAMED_MAX)}; start their agents again",
+        leased and f"tasks of {listed(leased, NAMED_MAX)} stop when their leases end",
+        f"{'other' if leased else 'running'} tasks keep running, but nothing can be changed or replaced",
+        f"what {own_name} shows about other nodes may be out of date",
+    ]
+    away = [node for node in nodes.values() if is_restarting(node, now_ms)]
+    is_planned = bool(away) and set(voters) <= {node.facts.member for node in away}
+    detail = "; ".join(str(part) for part in parts if part)
+    return Finding(FindingCode.NO_QUORUM, own_name, detail=detail, is_expected=is_planned)
 
 
 def is_reporter(state: ClusterState, own_id: NodeId, members: Sequence[MemberView]) -> bool:

@@ -78,6 +78,8 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
     names = {figure.name for figure in METRICS if figure.of_cluster}
     # this cluster serves no websites, so it has no site certificates
     names -= {"cube_site_certificate_expiry_timestamp_seconds"}
+    assert "cube_problems" not in {name for name, _ in samples}
+    names -= {"cube_problems"}
     names = {
         name
         for name in names

@@ -115,7 +115,8 @@ async def test_commands_warn_once_on_stderr_when_quorum_is_lost(
             code, out, err = await cube(api, words)
             assert code == 0, err
             assert err.count("no quorum: 1 of 2 voters are not responding: n2") == 1, words
-            assert "no quorum" not in out
+            # `cube status` also lists it as a problem
+            assert ("no quorum" in out) == words.startswith("status"), words
     async with served() as api:
         api.world.running(job_spec("shop"))
         assert "quorum" not in (await cube(api, "ps"))[2]

@@ -72,7 +72,7 @@ async def test_dead_node_causes_one_message_and_none_for_its_tasks() -> None:
     await rig.wait(1_000)
     assert rig.titles() == ["n3 is down"]
     rig.world.down("n3", NodeStatus.READY)
-    rig.world.settle()
+    rig.world.roll()
     await rig.wait(60)
     assert rig.titles() == ["n3 is down", "resolved: n3 is down"]
 

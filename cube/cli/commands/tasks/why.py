@@ -13,20 +13,25 @@ from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import display_state, serves
 from cube.cli.names import job_of
 from cube.cli.output import Style, age, out, raw, table
+from cube.cli.problems import print_problems, print_with_problems
 from cube.model.autoscaling import ScaleReason
 from cube.model.diagnostics.explain import ExplanationKind
+from cube.model.findings import FindingCode
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ScalingView
 
 
 @command("why")
-@click.argument("name", metavar="JOB|TASK")
-def why(settings: Settings, name: str) -> None:
-    """Explain why a job or task is not running, node by node, and suggest fixes."""
+@click.argument("name", required=False, metavar="[JOB|TASK]")
+def why(settings: Settings, name: str | None) -> None:
+    """Explain why a job or task is not running, node by node, or list all problems."""
     client = settings.client
+    if name is None:
+        _print_all(settings)
+        return
     job, task_id = job_of(client, name)
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/jobs/{job}/why"))
+        print_with_problems(client.read_raw(f"/v1/jobs/{job}/why"), client.attention(job))
         return
     answer = client.why(job)
     explanations = answer.explanations
@@ -38,14 +43,30 @@ def why(settings: Settings, name: str) -> None:
         _print_task(settings, task)
     found = client.job(job)
     advice = advice_translator(found)
-    has_no_problems = all(item.kind == ExplanationKind.ROLLED_BACK for item in explanations)
+    problems = client.attention(job)
+    is_amiss = any(one.code != FindingCode.ROLLOUT_FAILED for one in problems.items)
+    has_no_problems = not is_amiss and all(
+        item.kind == ExplanationKind.ROLLED_BACK for item in explanations
+    )
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))
+    if task_id is None:
+        print_problems(problems, f"cube why {job}", advice)
     print_explanations(explanations, lambda line: out(advice(line)))
     for scaling in answer.autoscaling if task_id is None else ():
         _print_scaling(job, scaling)
     if has_no_problems and task_id is None:
         out(f"next: cube ps {job}")
+
+
+def _print_all(settings: Settings) -> None:
+    if settings.output == "json":
+        raw(settings.client.read_raw("/v1/attention"))
+        return
+    problems = settings.client.attention()
+    print_problems(problems, "cube why")
+    if all(one.expected for one in problems.items):
+        out("nothing needs attention")
 
 
 def _status_line(settings: Settings, job: JobView, status: str) -> str:

@@ -1,0 +1,304 @@
+"""Find the jobs in which fewer tasks serve than were asked for.
+
+The rule starts from this symptom, so it also reports causes that nobody has thought of. A known
+cause only chooses the finding's code and detail. Each job has at most one such finding.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
+
+import msgspec
+from msgspec.structs import replace
+
+from cube.api.slots import JobStatus, has_quit, wanted_slots
+from cube.model.cluster import ClusterState, Job
+from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.wording import reworded
+from cube.model.findings import Finding, FindingCode
+from cube.model.ids import JobId, NodeId, task_name
+from cube.model.job import GroupSpec, JobType
+from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
+from cube.model.reasons import StopReason, TaskReason
+from cube.model.task import Task
+from cube.scheduler.failures import (
+    FAILED_STATES,
+    FLAP_FAILURES_MIN,
+    FLAP_WINDOW_MS,
+    SETTLED_MS,
+    failures_of,
+    is_failure,
+)
+from cube.scheduler.restart import Next, slot_history
+
+EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
+GAP_MS = 30_000  # how long an update or a move may be expected to leave a group without a task
+PATIENCE_MS = 900_000  # how long a rollout or a batch job may be expected to wait for a task
+CAUSES_MAX = 3  # different causes that one finding quotes
+
+# the number of slots that were cut off after a slot, by its job, group and number
+Omitted = Mapping[tuple[JobId, str, int], int]
+
+_ASKED_RESTARTS = {TaskReason.RESTART_ASKED, TaskReason.PARTNER_CHANGED, TaskReason.VOLUME_HELD}
+_UNPLANNED_STOPS = {
+    StopReason.LOST,
+    StopReason.FAILED,
+    StopReason.REJECTED,
+    StopReason.REPLACED,
+    StopReason.PREEMPTED,
+}
+_PAUSES = {StopReason.JOB_STOPPED, StopReason.SCALE_DOWN}
+
+
+class Gap(msgspec.Struct, frozen=True, kw_only=True):
+    """A slot that does not serve, or that fails so often that it hardly does.
+
+    `since_ms` is 0 if the slot has not run since it was asked for. `cause_on` is the node whose
+    failure explains the gap, if there is one.
+    """
+
+    name: str
+    code: FindingCode
+    detail: str
+    count: int
+    since_ms: int
+    is_expected: bool
+    is_outage: bool = False
+    cause_on: NodeId | None = None
+
+
+def trimmed(state: ClusterState) -> tuple[ClusterState, Omitted]:
+    """Return the state with only the first of the empty slots at the end of each large group.
+
+    A job file of three lines can ask for 100,000 tasks, and listing their slots would block the
+    leader's event loop. The slot that is kept stands for the others.
+    """
+    jobs, omitted = state.jobs, {}
+    for job in state.jobs.values():
+        wanted = sum(group.count for group in job.spec.groups.values())
+        if job.stopped or wanted - len(state.ids_of_job(job.id)) <= EMPTY_SLOTS_MAX:
+            continue
+        ends: dict[str, int] = {}
+        for task in state.tasks_of_job(job.id):
+            ends[task.group] = max(ends.get(task.group, 0), task.slot + 1)
+        groups = dict(job.spec.groups)
+        for name, group in job.spec.groups.items():
+            kept = ends.get(name, 0)
+            if group.count > kept + 1 and not job.spec.is_everywhere(group):
+                groups[name] = replace(group, count=kept + 1)
+                omitted[job.id, name, kept] = group.count - kept - 1
+        newest = replace(job.versions[-1], spec=replace(job.spec, groups=groups))
+        jobs = jobs.set(job.id, replace(job, versions=(*job.versions[:-1], newest)))
+    return (replace(state, jobs=jobs) if omitted else state), omitted
+
+
+def shortfall(job: Job, status: JobStatus, gaps: Sequence[Gap]) -> Finding | None:
+    """Return the one finding that sums up a job's gaps, or None if there are none."""
+    unexpected = [gap for gap in gaps if not gap.is_expected]
+    gaps = [gap for gap in unexpected if gap.cause_on is None] or unexpected or gaps
+    is_over = status is JobStatus.FAILED and job.spec.type is JobType.BATCH and not job.parent
+    if not gaps and not is_over:
+        return None
+    details = list(dict.fromkeys(gap.detail for gap in gaps if gap.detail))
+    if is_over:
+        return Finding(FindingCode.JOB_FAILED, job.name, detail="".join(details[:1]))
+    codes, count = {gap.code for gap in gaps}, sum(gap.count for gap in gaps)
+    outages = [gap for gap in gaps if gap.is_outage]
+    return Finding(
+        gaps[0].code if len(codes) == 1 else FindingCode.TASKS_DOWN,
+        job.name,
+        gaps[0].name if count == 1 else "",
+        count,
+        "; ".join(details[:CAUSES_MAX]),
+        is_implied=gaps[0].cause_on is not None,
+        is_expected=not unexpected,
+        is_outage=bool(outages),
+        since_ms=max(gap.since_ms for gap in outages or gaps),
+    )
+
+
+class JobGaps:
+    """A search for the gaps of one job.
+
+    `explain` is called only if a slot is empty, and returns None if too many jobs have such slots.
+    `is_node_at_fault` tells whether a task's node or its engine has a finding of its own.
+    """
+
+    def __init__(
+        self,
+        state: ClusterState,
+        job: Job,
+        now_ms: int,
+        explain: Callable[[], Sequence[Explanation] | None],
+        is_node_at_fault: Callable[[Task], bool],
+    ) -> None:
+        self._state, self._job, self._now_ms = state, job, now_ms
+        self._explain, self._is_node_at_fault = explain, is_node_at_fault
+
+    def find(self, omitted: Omitted) -> Iterator[Gap]:
+        by_group: dict[str, dict[int, list[Task]]] = {name: {} for name in self._job.spec.groups}
+        # After a rollback, the task that holds a slot can be older than one that failed there.
+        tasks = self._state.tasks_of_job(self._job.id)
+        for task in sorted(tasks, key=lambda one: (one.live, one.created_at_ms, one.fence)):
+            if task.group in by_group:
+                by_group[task.group].setdefault(task.slot, []).append(task)
+        for name, by_slot in by_group.items():
+            yield from self._of_group(name, by_slot, omitted)
+
+    def _of_group(self, name: str, by_slot: dict[int, list[Task]], omitted: Omitted) -> list[Gap]:
+        job, group = self._job, self._job.spec.groups[name]
+        slots, unused = wanted_slots(self._state, job, group, by_slot)
+        slots += [(slot, []) for numbers in unused for slot in numbers]
+        # A group that runs on every node gets a new slot when its only node fails.
+        former = [tasks[-1] for tasks in by_slot.values()] if job.spec.is_everywhere(group) else []
+        gaps = []
+        for slot, tasks in sorted(slots, key=lambda one: one[0] or 0):
+            if cause := self._cause(name, slot, tasks):
+                since_ms = self._since_ms(tasks)
+                last = tasks[-1:] or (former if slot is not None else [])
+                gap = Gap(
+                    name="" if slot is None else task_name(job.name, name, slot),
+                    code=cause[0],
+                    detail=cause[1],
+                    count=1 + omitted.get((job.id, name, slot or 0), 0),
+                    since_ms=since_ms,
+                    is_expected=self._is_expected(group, tasks, cause[0], since_ms),
+                    cause_on=next((t.node_id for t in last if self._is_node_at_fault(t)), None),
+                )
+                gaps.append(gap)
+        is_served = any(task.serving for tasks in by_slot.values() for task in tasks)
+        since_ms = max((gap.since_ms for gap in gaps), default=0)
+        if is_served or not since_ms or group.one_shot or job.spec.type is JobType.BATCH:
+            return gaps
+        is_brief = self._now_ms - since_ms < GAP_MS
+        return [replace(g, is_outage=True, is_expected=g.is_expected and is_brief) for g in gaps]
+
+    def _cause(
+        self, name: str, slot: int | None, tasks: Sequence[Task]
+    ) -> tuple[FindingCode, str] | None:
+        """Return the code and the detail of the slot's gap, or None if it has no gap."""
+        state, job, group = self._state, self._job, self._job.spec.groups[name]
+        if not tasks:
+            return self._cause_of_empty(name, slot, "")
+        newest = tasks[-1]
+        if _keeps_failing(job, tasks, self._now_ms):
+            causes = (one for task in reversed(tasks) for one in failures_of(task))
+            why = next((reworded(cause.message) for cause in causes), "")
+            # A cron job's run is reported once it has failed.
+            return None if job.parent else (FindingCode.TASKS_FAILING, why)
+        if any(task.serving for task in tasks):
+            return None
+        message = reworded(newest.message)
+        if newest.live and newest.health is Health.UNHEALTHY:
+            return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
+        where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"
+        if newest.state is TaskState.RUNNING:
+            if group.one_shot or job.spec.type is JobType.BATCH:
+                return None
+            where += ", but not healthy yet"
+        where += f": {message}" if message else ""
+        if not newest.ended:
+            return FindingCode.TASKS_DOWN, where
+        verdict = slot_history(job, group, tasks, state.nodes, self._now_ms).verdict
+        if verdict is Next.DONE and has_quit(job, group, newest):
+            why = "it exited with code 0, and its restart policy does not start it again"
+            return FindingCode.TASKS_DOWN, f"{why}; to start it: cube restart {job.name}"
+        if verdict is Next.DONE or (verdict is Next.OVER and job.spec.type is JobType.BATCH):
+            return None
+        return self._cause_of_empty(name, slot, where)
+
+    @functools.cached_property
+    def _explanations(self) -> dict[tuple[str, int | None], Explanation] | None:
+        found = self._explain()
+        if found is None:
+            return None
+        return {
+            (one.group, number): one
+            for one in reversed(found)
+            for number in (*one.slots, *([None] if one.nodes else []))
+        }
+
+    def _cause_of_empty(self, name: str, slot: int | None, last: str) -> tuple[FindingCode, str]:
+        if self._explanations is None:
+            return FindingCode.TASKS_UNPLACED, ""
+        why = self._explanations.get((name, slot))
+        if why is None:
+            return FindingCode.TASKS_DOWN, last
+        is_waiting = why.kind is ExplanationKind.WAITING
+        code = FindingCode.TASKS_WAITING if is_waiting else FindingCode.TASKS_UNPLACED
+        return code, why.summary.split(" cannot be placed: ", 1)[-1]
+
+    def _since_ms(self, tasks: Sequence[Task]) -> int:
+        """Return when the slot stopped serving, or 0 if it has not run since it was asked for.
+
+        The time during which a node was away does not count, because that node was reported.
+        """
+        if not tasks:
+            return 0
+        newest, node = tasks[-1], self._state.nodes.get(tasks[-1].node_id)
+        back_ms = 0 if node is None else node.status_at_ms
+        if newest.state is TaskState.RUNNING and newest.health_at_ms > newest.started_at_ms:
+            is_first = newest.attempt == 1 and not any(one.stable for one in self._job.versions)
+            return 0 if is_first else max(newest.health_at_ms, back_ms)
+        for task in reversed(tasks):
+            if task.stop_reason in _PAUSES:
+                break
+            for before, entry in reversed(list(pairwise(task.history))):
+                if before.state is TaskState.RUNNING and entry.state is not TaskState.RUNNING:
+                    is_lost = entry.state is TaskState.LOST
+                    return max(entry.at_ms, back_ms, newest.created_at_ms if is_lost else 0)
+        return 0
+
+    def _is_expected(
+        self, group: GroupSpec, tasks: Sequence[Task], code: FindingCode, since_ms: int
+    ) -> bool:
+        """Return True if the gap comes from work that was asked for, and that is not overdue."""
+        job, deployment = self._job, self._job.deployment
+        if code not in (FindingCode.TASKS_DOWN, FindingCode.TASKS_WAITING):
+            return False
+        if tasks and not _is_planned(tasks[-1]):
+            return False
+        patience_ms = group.update.deadline_ms
+        if deployment is None or deployment.status is DeploymentStatus.RUNNING:
+            patience_ms = max(patience_ms, PATIENCE_MS)
+        asked_ms = max(since_ms, job.modified_at_ms, tasks[-1].created_at_ms if tasks else 0)
+        if deployment is not None and deployment.status is DeploymentStatus.FAILED:
+            asked_ms = since_ms or deployment.created_at_ms
+        return self._now_ms - asked_ms < patience_ms
+
+
+def _is_planned(task: Task) -> bool:
+    """Return True if the task is starting or stopping for a reason other than a failure."""
+    if task.state is TaskState.LOST or task.state in FAILED_STATES:
+        return False
+    if task.desired is not Desired.RUN:
+        return task.stop_reason not in _UNPLANNED_STOPS
+    reasons = {entry.reason for entry in task.history if entry.attempt == task.attempt}
+    is_new = task.attempt == 1 and not task.reschedules and task.state is not TaskState.STOPPING
+    return not task.ended and (is_new or not reasons.isdisjoint(_ASKED_RESTARTS))
+
+
+def _keeps_failing(job: Job, tasks: Sequence[Task], now_ms: int) -> bool:
+    """Return True if the slot is down after a failure, or is briefly up between repeated ones."""
+    newest = tasks[-1]
+    if newest.desired is not Desired.RUN or newest.state is TaskState.COMPLETED:
+        return False
+    if newest.state is TaskState.FAILED:
+        return newest.reason != PARTITIONED
+    if newest.state is TaskState.PENDING and is_failure(newest.state, newest.reason):
+        return True
+    if newest.serving and now_ms - newest.serving_since_ms >= SETTLED_MS:
+        return False
+    failed_attempts = {
+        (task.id, entry.attempt)
+        for task in tasks
+        if job.same_container(task.group, task.version, newest.version)
+        for entry in task.history
+        if (entry.state is TaskState.PENDING or entry.state in FAILED_STATES)
+        and is_failure(entry.state, entry.reason)
+        and now_ms - entry.at_ms < FLAP_WINDOW_MS
+    }
+    return len(failed_attempts) >= FLAP_FAILURES_MIN
