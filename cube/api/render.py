@@ -195,6 +195,7 @@ def node_view(
         status=node.status.value,
         status_reason=restarting(until_ms, now_ms) if until_ms else reworded(node.display_reason),
         back_within=max(0, until_ms - now_ms) / 1000 if until_ms else None,
+        engine_down_at=rfc3339(node.engine_down_at_ms) if node.engine_down_at_ms else None,
         eligible=node.eligible,
         draining=node.drain_deadline_ms is not None,
         role=role_of(node, status),

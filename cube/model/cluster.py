@@ -138,6 +138,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # tasks are not moved until then. Set by apply().
     restarting_until_ms: int = 0
     shutdown: Shutdown | None = None  # reported by the node
+    # When the node's Docker Engine stopped responding, or 0 if it responds or never has. Set by
+    # apply(); `facts.drivers` has the reason.
+    engine_down_at_ms: int = 0
 
     def label(self, key: str) -> str | None:
         return self.labels.get(key, self.facts.labels.get(key))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import msgspec
 
@@ -26,6 +26,7 @@ from cube.model.storage.standbys import (
     Failover,
     StandbyCopy,
 )
+from cube.model.volume_contents import mounted_by
 from cube.model.volume_sets import VolumeSet, app_of, owners_of_set, set_of, tasks_of_set
 
 
@@ -47,6 +48,7 @@ def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
     waits = [
         (task.name, wait_ms(state.jobs[task.job_id], task))
         for task in tasks_of_set(state, volume_set)
+        if not task.is_fenced
     ]
     return SetLeases(
         max((needed_ms or 0 for _, needed_ms in waits), default=0),
@@ -60,9 +62,32 @@ def is_gone(state: ClusterState, node_id: NodeId) -> bool:
     return node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
 
 
-def is_out_of_reach(state: ClusterState, node_id: NodeId, names: Iterable[str]) -> bool:
-    """Return True if the volumes may fail over, because their node or their data is gone."""
-    return is_gone(state, node_id) or bool(state.storage.missing(node_id, names))
+def is_out_of_reach(state: ClusterState, node_id: NodeId, names: Sequence[str]) -> bool:
+    """Return True if the volumes may fail over, because their node, engine or data is gone."""
+    if is_gone(state, node_id) or state.storage.missing(node_id, names):
+        return True
+    volume_set = set_of(state, node_id, names[0])
+    return volume_set is not None and given_up_at_ms(state, volume_set) is not None
+
+
+def given_up_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
+    """Return when the set's last task had stopped, if its node has lost its engine.
+
+    Return None if the engine responds, or if a task may still be running.
+    """
+    node = state.nodes.get(volume_set.node_id)
+    if node is None or not node.engine_down_at_ms:
+        return None
+    fenced = tasks_of_set(state, volume_set)
+    if not all(task.is_fenced for task in fenced):
+        return None
+    released = [
+        task
+        for task in state.tasks_of_node(node.id)
+        if task.released and not set(volume_set.names).isdisjoint(mounted_by(state, task))
+    ]
+    ends_ms = [task.finished_at_ms for task in (*fenced, *released)]
+    return max(ends_ms, default=node.engine_down_at_ms)
 
 
 def lacks_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy | None) -> bool:

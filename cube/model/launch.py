@@ -264,6 +264,11 @@ class DriverInfo(msgspec.Struct, frozen=True):
     reason: str = ""
     attributes: dict[str, str] = {}
 
+    @property
+    def responds(self) -> bool:
+        """Return True if the engine responds. It may still be unhealthy, as with a full disk."""
+        return self.healthy or bool(self.attributes)
+
 
 class LogChunk(msgspec.Struct, frozen=True):
     """A chunk of a task's output, which may start or end in the middle of a line.

@@ -43,6 +43,7 @@ SINCE: dict[str, int] = {
     "FindingCode.RUN_STUCK": 5,
     "FindingCode.TASKS_DOWN": 5,
     "GroupSpec.disposable": 5,
+    "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
@@ -52,6 +53,7 @@ SINCE: dict[str, int] = {
     "SetAsideCopy.lost": 5,
     "SetAsideCopy.series": 5,
     "Shutdown": 5,
+    "TaskReport.stopped_for_ms": 5,
     "Volume.target": 5,
     "VolumeData.contents": 5,
     "VolumeData.may_be_empty": 5,
@@ -59,6 +61,7 @@ SINCE: dict[str, int] = {
     "VolumeSettings.is_read_only": 5,
     "WrittenVolume": 5,
 }
+GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may report `lost`
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a

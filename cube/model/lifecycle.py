@@ -30,7 +30,10 @@ class TaskState(enum.StrEnum):
     COMPLETED = "completed"
     FAILED = "failed"  # the task exited without completing and has no restarts left
     REJECTED = "rejected"  # the node rejected the task without running it
-    LOST = "lost"  # the task's node was declared down
+    LOST = "lost"  # the task's node was declared down, or has given the task up
+
+
+GIVE_UP_MS = 30_000  # how long an engine may be gone before its node gives up its tasks
 
 
 class Desired(enum.StrEnum):

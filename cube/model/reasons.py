@@ -81,9 +81,14 @@ class TaskReason(enum.StrEnum):
     VOLUME_HELD = "volume_held"  # the task stays stopped while a move copies its volumes
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
+    # The next two are reported with `lost`, by a node whose engine has failed. With ENGINE_GONE, it
+    # is certain that the task has stopped (cube.worker.core.outages).
+    GIVEN_UP = "given_up"
+    ENGINE_GONE = "engine_gone"
     DRIVER = "driver"  # any other value, describing an exit or a driver error
 
 
+GIVE_UPS = (TaskReason.GIVEN_UP, TaskReason.ENGINE_GONE)
 _TASK_REASONS = {reason.value: reason for reason in TaskReason}
 
 

@@ -7,7 +7,7 @@ import msgspec
 from cube.model.ids import JobId, NodeId, TaskId, task_name
 from cube.model.job import Protocol
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState
-from cube.model.reasons import PREEMPTED, StopReason, stop_reason_of
+from cube.model.reasons import GIVE_UPS, PREEMPTED, StopReason, TaskReason, stop_reason_of
 from cube.model.resources import NOTHING, Resources
 
 # maximum number of history entries per task, so that a crash loop cannot make the state grow
@@ -74,7 +74,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # If the current attempt number is at most this value, the task must stop and restart
     # immediately. The state machine sets this field when a restart is requested.
     restart_after: int = 0
-    state: TaskState = TaskState.SCHEDULED  # the node reports every state except `lost`
+    state: TaskState = TaskState.SCHEDULED  # reported by the node, unless that is down
     attempt: int = 1  # current attempt number, as reported by the node
     health: Health = Health.NONE  # health status, as reported by the node
     health_at_ms: int = 0  # when the task's health or checks last changed
@@ -125,6 +125,19 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.desired is Desired.RUN or self.released:
             return False
         return self.state not in ENDED or self.state is TaskState.LOST
+
+    @property
+    def is_given_up(self) -> bool:
+        """Return True if the task is lost although its node is up, because its engine has failed."""
+        return self.state is TaskState.LOST and self.reason in GIVE_UPS
+
+    @property
+    def is_fenced(self) -> bool:
+        """Return True if the task has been given up, and has certainly stopped.
+
+        It stopped by `finished_at_ms`, and does not run again while the state shows it as lost.
+        """
+        return self.state is TaskState.LOST and self.reason == TaskReason.ENGINE_GONE
 
     @property
     def stop_reason(self) -> StopReason:

@@ -102,6 +102,7 @@ def resumed_by(state: ClusterState, task: Task) -> TaskId:
         other
         for other in state.tasks_of_node(task.node_id)
         if (other.job_id, other.group, other.slot) == slot and other.fence < task.fence
+        if other.state is not TaskState.REJECTED  # it never had a container
     ]
     last = max(earlier, key=lambda other: other.fence, default=None)
     if last is None or not is_resumable(state.jobs[task.job_id], last, task.version):

@@ -13,6 +13,7 @@ import msgspec
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.failovers import (
+    given_up_at_ms,
     is_gone,
     lacks_last_copy,
     leases_of_set,
@@ -20,6 +21,7 @@ from cube.model.failovers import (
     usable_copy,
 )
 from cube.model.ids import NodeId
+from cube.model.lifecycle import GIVE_UP_MS
 from cube.model.storage.operations import (
     OperationKind,
     OperationStep,
@@ -28,7 +30,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_of, sets_on
+from cube.model.volume_sets import VolumeSet, set_of, sets_on, tasks_of_set
 from cube.scheduler.liveness import NODE_GRACE_MS
 from cube.scheduler.move_targets import move_obstacles, slots_in_use
 from cube.statemachine.handlers.volume_operations import refusal
@@ -97,6 +99,13 @@ def failover_outlook(
     is_down = is_gone(state, node.id)
     estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_down else now_ms
     last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
+    wait_ms = max(options.failover_after_ms, leases.wait_ms)
+    due_ms = last_seen_ms + wait_ms
+    if (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
+        is_down, estimate_ms, last_seen_ms = True, given_up_ms, given_up_ms
+        due_ms = given_up_ms + wait_ms
+        if not tasks_of_set(state, volume_set):  # otherwise the node has waited for its engine
+            due_ms = max(due_ms, node.engine_down_at_ms + GIVE_UP_MS)
     if node.shutdown is None and min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
@@ -107,7 +116,6 @@ def failover_outlook(
         return Outlook(Blocker.NODE_UP)
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
         return Outlook(Blocker.REFUSED, rejection.message)
-    due_ms = last_seen_ms + max(options.failover_after_ms, leases.wait_ms)
     return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
 
 
@@ -120,15 +128,17 @@ def next_step(
     """
     if fence := next(_fences(state, term, silent_ms), None):
         return fence
-    for node_id in sorted(
-        {one.source for one in state.storage.standbys if one.source in silent_ms}
-    ):
+    for node_id in sorted({one.source for one in state.storage.standbys}):
+        node, node_silent_ms = state.nodes.get(node_id), silent_ms.get(node_id)
+        if node is None or (node_silent_ms is None and not node.engine_down_at_ms):
+            continue
         for volume_set in sets_on(state, node_id):
             if (copy := usable_copy(state, volume_set)) is None:
                 continue
-            if silent_ms[node_id] < options_of_set(state, volume_set).failover_after_ms:
+            is_early = (node_silent_ms or 0) < options_of_set(state, volume_set).failover_after_ms
+            if is_early and given_up_at_ms(state, volume_set) is None:
                 continue  # much cheaper than the outlook, and this runs many times a second
-            outlook = failover_outlook(state, volume_set, now_ms, silent_ms[node_id])
+            outlook = failover_outlook(state, volume_set, now_ms, node_silent_ms)
             if outlook.blocker is None and outlook.at_ms <= now_ms:
                 return _request(volume_set, copy.node_id, seed)
     return None

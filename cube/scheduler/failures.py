@@ -66,6 +66,8 @@ def is_failure(state: TaskState, reason: str) -> bool:
             | TaskReason.VOLUME_HELD
             | TaskReason.NODE_DOWN
             | TaskReason.NODE_LEFT
+            | TaskReason.GIVEN_UP
+            | TaskReason.ENGINE_GONE
         ):
             return False
         case _:

@@ -246,6 +246,8 @@ def _unavailable_reason(node: Node) -> str:
         return "has left"
     if node.status is not NodeStatus.READY:
         return f"is {node.status.value}"
+    if node.engine_down_at_ms:
+        return "has lost its Docker Engine"
     if node.drain_deadline_ms is not None:
         return "is being drained"
     return "" if node.eligible else "is cordoned"

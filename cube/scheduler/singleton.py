@@ -72,6 +72,8 @@ def leased_slots(
     for task in tasks:
         if task.released or not (group.at_most_one or task.state is TaskState.LOST):
             continue
+        if task.is_fenced and (task.ending or _is_replaced_by(job, group, slots, task)):
+            continue
         wait = _held_by(state, job, task, now_ms, silent_ms)
         if wait is None:
             continue
@@ -79,6 +81,11 @@ def leased_slots(
             if slot in slots and _is_longer(wait, waits.get(slot)):
                 waits[slot] = wait
     return waits
+
+
+def _is_replaced_by(job: Job, group: GroupSpec, slots: Sequence[int], task: Task) -> bool:
+    """Return True if filling these slots keeps the lost task from resuming."""
+    return task.job_id == job.id and job.spec.groups.get(task.group) is group and task.slot in slots
 
 
 def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec) -> list[Task]:
@@ -128,6 +135,8 @@ def may_run(
     task has no lease, the scheduler does not wait for it.
     """
     node = state.nodes.get(task.node_id)
+    if task.is_fenced:
+        return False
     if node is None or node.status not in _DEAD_STATUSES:
         return True
     needed_ms = wait_ms(state.jobs[task.job_id], task)

@@ -105,7 +105,8 @@ def _is_good(
 ) -> bool:
     if target.status is not NodeStatus.READY and now_ms - target.status_at_ms >= REPLACE_AFTER_MS:
         return False
-    failure = standby.failure
+    source = state.nodes.get(volume_set.node_id)
+    failure = None if source is not None and source.engine_down_at_ms else standby.failure
     if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
         interval_ms = options_of_set(state, volume_set).standby_ms or 0
         due_ms = 0 if standby.copy is None else standby.copy.at_ms + interval_ms

@@ -21,6 +21,7 @@ from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
+from cube.model.levels import GIVE_UP_LEVEL
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
@@ -32,6 +33,7 @@ from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
 from cube.ports.leases import LeaseEnforcer
+from cube.ports.outages import OutageWatcher
 from cube.ports.prober import Prober
 from cube.trust.stored_values import StoredValues
 from cube.worker.attachments import Attachments
@@ -140,7 +142,7 @@ class WorkerLoop:
         self.on_checked = on_checked
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
-        self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None] | None = None
+        self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None, int] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()
         # holds at most one result per task and per check, one view of the state, and HINTS_MAX hints
@@ -178,6 +180,8 @@ class WorkerLoop:
     async def _open(self, name: str) -> None:
         async with self._opening.setdefault(name, asyncio.Lock()):
             if name not in self._opened:
+                if isinstance(driver := self._drivers[name], OutageWatcher):
+                    driver.report_outages(lambda: self._on_doubt(name))
                 await self._drivers[name].open(lambda seen: self._on_change(name, seen))
                 self._opened.add(name)
 
@@ -253,10 +257,10 @@ class WorkerLoop:
             last_queued is None
             or is_caught_up != last_queued[1]
             or not state.storage.differs_only_in_standbys(last_queued[2])
-            or shutdown != last_queued[3]
+            or (shutdown, state.level) != last_queued[3:]
             or not are_same(tasks, last_queued[0])
         ):
-            self._last_queued = (tasks, is_caught_up, state.storage, shutdown)
+            self._last_queued = (tasks, is_caught_up, state.storage, shutdown, state.level)
             is_waiting = self._newest is not None
             self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
@@ -344,6 +348,8 @@ class WorkerLoop:
                     task.cancel()
             case do.Recover():
                 _ = self._spawn(self._recover(instruction))
+            case do.Survey():
+                _ = self._spawn(self._survey(instruction))
             case do.Probe() if instruction.hooks:
                 _ = self._spawn(self._post_start(instruction))
             case do.Probe():
@@ -399,6 +405,17 @@ class WorkerLoop:
         elif is_first or code != before:
             level = logging.WARNING if name in self._recovered_once else logging.INFO
             _log.log(level, "recover_failed driver=%s code=%s %s", name, code, failure.message)
+
+    def _on_doubt(self, driver: str) -> None:
+        if self._inputs.qsize() < HINTS_MAX:
+            self._inputs.put_nowait(i.Doubted(driver))
+
+    async def _survey(self, survey: do.Survey) -> None:
+        driver = self._drivers[survey.driver]
+        stopped = (
+            await driver.survey(survey.task_ids) if isinstance(driver, OutageWatcher) else None
+        )
+        self._inputs.put_nowait(i.Surveyed(survey.token, survey.driver, stopped))
 
     def _on_change(self, driver: str, seen: Observation) -> None:
         if self._inputs.qsize() < HINTS_MAX:
@@ -604,6 +621,7 @@ def assignments_of(
         complete=is_caught_up,
         node_name="" if node is None else node.name,
         holds=holds,
+        may_give_up=state.level >= GIVE_UP_LEVEL,
     )
 
 

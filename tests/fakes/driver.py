@@ -23,7 +23,7 @@ only on the running loop and reads time only from its clock, so it is determinis
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -82,6 +82,7 @@ class FakeHost:
     images: FakeImages = field(default_factory=FakeImages)
     prepared: list[Launch] = field(default_factory=list)
     engine_down: bool = False
+    is_remote: bool = False  # whether tasks are invisible without the engine
     next_handle: int = 1000
 
     def end(
@@ -164,6 +165,7 @@ class FakeDriver:
         self._clock = clock
         self._starting: dict[tuple[TaskId, int], asyncio.Lock] = {}
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
+        self._on_doubt: Callable[[], None] = lambda: None
 
     async def open(self, on_change: Listener) -> None:
         self._host.listeners[self._node_id] = on_change
@@ -173,8 +175,23 @@ class FakeDriver:
 
     async def fingerprint(self) -> DriverInfo:
         if self._host.engine_down:
+            self._on_doubt()
             return DriverInfo(self.name, healthy=False, reason="the fake engine is down")
         return DriverInfo(self.name, healthy=True, attributes={"version": "1"})
+
+    def report_outages(self, on_doubt: Callable[[], None]) -> None:
+        self._on_doubt = on_doubt
+
+    async def survey(self, task_ids: Collection[TaskId]) -> frozenset[TaskId] | None:
+        if not self._host.engine_down:
+            return None
+        starting = {task_id for (task_id, _), lock in self._starting.items() if lock.locked()}
+        return frozenset(
+            task_id
+            for task_id in task_ids
+            if not self._host.is_remote and task_id not in starting
+            if (known := self._attempt(task_id)) is None or known.seen.state is not RunState.RUNNING
+        )
 
     async def recover(self) -> list[Observation]:
         self._check_engine()

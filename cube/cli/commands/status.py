@@ -46,7 +46,7 @@ def _print_cluster(settings: Settings, client: Client) -> None:
     cluster = client.status()
     nodes = client.nodes()
     jobs = client.jobs()
-    ready = sum(1 for node in nodes if node.status == "ready")
+    ready = sum(node.status == "ready" and not node.engine_down_at for node in nodes)
     leader = cluster.leader.name if cluster.leader else style.paint("none", "red")
     out(
         f"Cluster {style.paint(cluster.cluster_name, 'bold')}   {ready}/{len(nodes)} nodes ready   "

@@ -19,12 +19,13 @@ from cube.drivers.docker import attach, containers, image_store, layers, mesh, n
 from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.containers import Attachable
 from cube.drivers.docker.endpoints import endpoints
-from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.engine.engine import Client, Engine, is_absent
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.events import EventStream, report_if_crashed
 from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_over
 from cube.drivers.docker.exit_causes import ExitTracker
+from cube.drivers.docker.footprints import Footprints
 from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
 from cube.drivers.docker.labels import Found, IsAdopted, NodeLabels, gone, network_names
@@ -144,6 +145,8 @@ class DockerDriver:
         self._wakeup = asyncio.Event()
         self._is_listening = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
+        self._on_doubt: Callable[[], None] = lambda: None
+        self._footprints = Footprints("", "")  # replaced once the engine's address is known
         self._file_mounts = FileMounts(self._labels, self._files)
         self._mesh = mesh.MeshMaker()
 
@@ -159,12 +162,19 @@ class DockerDriver:
         self._on_change = on_change
         engine = self._maybe_engine = Engine(self._settings, self._on_answer)
         self._guards.open(engine.where)
+        self._footprints = Footprints(self._settings.data_dir, engine.address)
         self._maybe_images = Images(engine, self._settings, self._registry)
         self._maybe_images.on_pulled = lambda pulled: self._on_pulled(pulled)
         self._observer = asyncio.create_task(self._observe(), name="docker observer")
         self._observer.add_done_callback(report_if_crashed)
         self._events = EventStream(
-            engine, self._labels, self._on_connect, self._on_event, self._on_start, self._ends
+            engine,
+            self._labels,
+            self._on_connect,
+            lambda: self._on_doubt(),
+            self._on_event,
+            self._on_start,
+            self._ends,
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
@@ -191,6 +201,7 @@ class DockerDriver:
             return DriverInfo(self.name, healthy=False, reason="the driver is not open")
         reason = await self._engine.ping()
         if reason:
+            self._on_doubt()
             return DriverInfo(self.name, healthy=False, reason=reason)
         try:
             facts = await self._engine.facts()
@@ -198,6 +209,16 @@ class DockerDriver:
             return DriverInfo(self.name, healthy=False, reason=failure.message)
         allow = ",".join(sorted(self._settings.allow))
         return DriverInfo(self.name, healthy=True, attributes={**facts, privileges.ALLOW: allow})
+
+    def report_outages(self, on_doubt: Callable[[], None]) -> None:
+        self._on_doubt = on_doubt
+
+    async def survey(self, task_ids: Collection[TaskId]) -> frozenset[TaskId] | None:
+        """Look for the tasks' processes if the engine is down. See cube.ports.outages."""
+        if self._maybe_engine is None or not (reason := await self._engine.ping()):
+            return None
+        look = partial(self._footprints.stopped, task_ids, may_resume=not is_absent(reason))
+        return await asyncio.to_thread(look)
 
     async def recover(self) -> list[Observation]:
         found = await self._engine.call(partial(containers.listing, node_labels=self._labels))
@@ -209,8 +230,13 @@ class DockerDriver:
         tasks = {item.task_id for item in seen}
         self._ends.keep(self._attempts.keys())
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
-        self._guards.sweep(lambda task_id: task_id in self._attempts or task_id in self._locks)
+        self._guards.sweep(self._is_known)
+        running = {item.task_id: item.handle for item in seen if item.state is RunState.RUNNING}
+        await asyncio.to_thread(self._footprints.update, running, self._is_known)
         return seen
+
+    def _is_known(self, task_id: TaskId) -> bool:
+        return task_id in self._attempts or task_id in self._locks
 
     async def _inspect_all(self, found: list[Found]) -> list[Observation]:
         """Inspect the listed containers, and return observations for the ones that still exist.
@@ -322,11 +348,13 @@ class DockerDriver:
                 launch,
                 is_first=is_first,
                 session=session,
-                before_start=self._guards.before_start,
+                before_start=self._before_start,
             )
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
             seen = start_below(parent, config | {"Image": image}, start_with)
+            if seen.handle:
+                self._footprints.started(launch.task_id, seen.handle)
             if endpoint.mac_address:
                 inspected = containers.find(client, self._labels, launch.task_id, launch.attempt)
                 self._confinement.confine(inspected)
@@ -335,6 +363,14 @@ class DockerDriver:
         async with self._confinement.starting(launch) as endpoint:
             seen = await self._engine.call(partial(start, endpoint=endpoint))
         return await self._ends.with_exit_cause(seen)
+
+    def _before_start(self, launch: Launch, container_id: str) -> None:
+        """Record and guard a container that is about to start. Call it on a thread."""
+        self._footprints.starting(launch.task_id, container_id)
+        if (launch.task_id, launch.attempt) not in self._starting:
+            # The thread has outlived its call, and the task may have been given up since.
+            raise engine_down("the engine responded too late")
+        self._guards.before_start(launch, container_id)
 
     async def _with_files_of(self, task_id: TaskId, image: str) -> str:
         """Return the image, extended by the files that an ended task left in its container."""

@@ -37,6 +37,7 @@ class EventStream:
     """A subscription to the engine's events, with callbacks that run on the event loop.
 
     - `on_connect()` is called on each connection. Earlier events may have been missed.
+    - `on_lost()` is called when a connection breaks.
     - `on_event(task_id, attempt)` is called when an attempt's container exits, disappears, changes
       health, or has a process killed by the kernel.
     - `on_start(task_id, attempt, container_id, is_kept)` is called when a container starts, even
@@ -50,13 +51,14 @@ class EventStream:
         engine: Engine,
         node_labels: NodeLabels,
         on_connect: Callable[[], None],
+        on_lost: Callable[[], None],
         on_event: Callable[[TaskId, int], None],
         on_start: Callable[[TaskId, int, str, bool], None],
         ends: ExitTracker,
     ) -> None:
         self._engine = engine
         self._node_labels = node_labels
-        self._on_connect = on_connect
+        self._on_connect, self._on_lost = on_connect, on_lost
         self._on_event = on_event
         self._on_start = on_start
         self._ends = ends
@@ -107,6 +109,8 @@ class EventStream:
                 # The next connection may reach a different or upgraded engine.
                 self._engine.lose(client)
                 self._loop.call_soon(self._ends.on_lost)
+                if backoff_s == BACKOFF_FIRST_S:
+                    self._loop.call_soon(self._on_lost)
                 await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 

@@ -114,7 +114,8 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `released` means that nothing of the task remains on the node. `image_checked` means that
     `health` comes from a health check built into the image, or from post_start hooks. Only the
-    node knows whether the image has such a check, and when the hooks have finished.
+    node knows whether the image has such a check, and when the hooks have finished. A task that is
+    given up has certainly not run in the last `stopped_for_ms`.
     """
 
     task_id: TaskId
@@ -131,6 +132,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     oom_kills: int = 0
     image_checked: bool = False
     image_port: int = 0
+    stopped_for_ms: int = 0
 
 
 class ReportTasks(msgspec.Struct, frozen=True, tag="report"):

@@ -35,6 +35,10 @@ TRANSIENT = frozenset(
     }
 )
 
+ENGINE_DOWN = "engine_down"
+# Errors that show that the engine can neither start nor stop tasks at present.
+ENGINE_FAULTS = frozenset({ENGINE_DOWN, "disk_full", "engine_busy", "engine_error"})
+
 VOLUME_MISSING = "volume_missing"
 
 # Errors that are caused by the image and would occur on every node.

@@ -11,7 +11,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
-from cube.model.failovers import is_gone, usable_copy
+from cube.model.failovers import given_up_at_ms, is_gone, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.storage.operations import FailureCode, engine_name
@@ -40,7 +40,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     copy: StandbyCopy | None  # None unless it has every volume of the set
     status: StandbyStatus
     home: str
-    is_home_gone: bool
+    is_home_gone: bool  # its node is down, or has lost its engine and given up the tasks
 
     @property
     def is_troubled(self) -> bool:
@@ -78,7 +78,7 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
         standby=standby,
         status=_status(state, standby, copy, options, now_ms),
         home=node_name(state, node_id, name),
-        is_home_gone=is_gone(state, node_id),
+        is_home_gone=is_gone(state, node_id) or given_up_at_ms(state, volume_set) is not None,
     )
 
 
@@ -103,14 +103,21 @@ def _status(
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
 
 
+def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Return the node's name if it is gone, `Docker on NAME` if only its engine is, or else ""."""
+    if is_gone(state, node_id):
+        return name
+    return f"Docker on {name}" if state.nodes[node_id].engine_down_at_ms else ""
+
+
 def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
     """Return why the standby is not up to date and what to do, or "" if nothing is wrong."""
     standby, copy, options = watched.standby, watched.copy, watched.options
     if not watched.is_troubled:
         return ""
-    if watched.is_home_gone:
+    if absent := absent_part(state, watched.volume_set.node_id, watched.home):
         salvage = describe_salvage(state, standby)
-        return f"{watched.home} is down, so no copy can be made" + (salvage and f"; {salvage}")
+        return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
     if standby is None and (limit := standby_limit(state, watched.volume_set)):
         return f'{limit}, which is the limit; set standby = "off" for some volumes'
     if standby is None:
@@ -119,8 +126,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
             'on one, or set standby = "off" for the volume'
         )
     target = state.name_of_node(standby.target)
-    if is_gone(state, standby.target):
-        cause, hint = f"{target} is down", f"see cube node show {target}"
+    if absent := absent_part(state, standby.target, target):
+        cause, hint = f"{absent} is down", f"see cube node show {target}"
     elif standby.failure is not None:
         cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
         if copy is not None and lacks_data(standby):

@@ -46,6 +46,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     status: str
     status_reason: str
     back_within: float | None = None  # in seconds; None unless a planned restart is in progress
+    engine_down_at: str | None = None  # since when its Docker Engine has not responded
     eligible: bool
     draining: bool
     role: str

@@ -6,6 +6,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import volumes_named
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
+    absent_part,
     describe_failover,
     describe_problem,
     present_home,
@@ -49,7 +50,8 @@ def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     if is_gone(state, copy.node_id):
         parts[0] += f", but {holder} is down too"
     if watched.volume_set.node_id in state.nodes:
-        parts.append(f"if {home} comes back first, nothing is lost")
+        absent = absent_part(state, watched.volume_set.node_id, home)
+        parts.append(f"if {absent} comes back first, nothing is lost")
     else:
         parts.append(f"if the host of {home} joins again, cube volume recover loses nothing")
     operation = running_failover(state, watched)
@@ -123,6 +125,13 @@ def reopening_commands(node: Node) -> list[str]:
     return [f"cube node {verb} {node.name}" for verb, is_needed in needed.items() if is_needed]
 
 
+def _home_status(state: ClusterState, watched: WatchedSet) -> str:
+    node_id = watched.volume_set.node_id
+    if node_id not in state.nodes:
+        return "is removed"
+    return "is down" if is_gone(state, node_id) else "has lost its Docker Engine"
+
+
 def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return a bounded number of warnings about failovers and standbys, most urgent first."""
     waiting, troubled = [], []
@@ -133,8 +142,8 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
         elif problem := standby_problem(state, one, now_ms):
             troubled.append(f"the standby of {volumes_named(names)} has a problem: {problem}")
     warnings = [
-        f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, is "
-        f"{'down' if one.volume_set.node_id in state.nodes else 'removed'}; {outlook}; "
+        f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, "
+        f"{_home_status(state, one)}; {outlook}; "
         f"next: {failover_hint(state, one).replace('    ', ', which ')}"
         for one, outlook in waiting[:WARNINGS_MAX]
     ]

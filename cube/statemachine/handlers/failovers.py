@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.failovers import lacks_last_copy, leases_of_set, usable_copy
+from cube.model.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
     FailureCode,
@@ -49,6 +49,8 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     if leases.unleased or request.source not in state.nodes:
         stopped_by_ms = 0  # the records of a removed node's tasks are gone, leased or not
     copy = usable_copy(state, volume_set)
+    if copy is not None and (given_up_ms := given_up_at_ms(state, volume_set)) is not None:
+        last_seen_ms = stopped_by_ms = max(given_up_ms, copy.at_ms)
     shutdown = state.nodes[request.source].shutdown if request.source in state.nodes else None
     if shutdown is not None and copy is not None and shutdown.is_complete_copy(copy.at_ms):
         last_seen_ms, stopped_by_ms = copy.at_ms, shutdown.stopped_by_ms

@@ -7,9 +7,10 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId
-from cube.model.job import JobType
+from cube.model.job import DriverName, JobType
 from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
+from cube.model.levels import GIVE_UP_LEVEL
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
 from cube.model.restarts import (
@@ -77,7 +78,9 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
     if facts != node.facts:
         renamed = facts.name != node.facts.name
         name = _free_name(draft, facts.name, facts.id) if renamed else node.name
-        known = msgspec.structs.replace(node, facts=facts, name=name)
+        known = msgspec.structs.replace(
+            node, facts=facts, name=name, engine_down_at_ms=_engine_down_at_ms(draft, node, facts)
+        )
         draft.put_node(known, "facts")
         copy = facts.attributes.get(STATE_FACT, "")
         if copy and copy != node.facts.attributes.get(STATE_FACT):
@@ -88,6 +91,13 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
             change_address(draft, node, facts.advertise)
         return NodeRegistered(node.id, name)
     return NodeRegistered(node.id, node.name)
+
+
+def _engine_down_at_ms(draft: Draft, node: Node, facts: NodeFacts) -> int:
+    before, now = (one.drivers.get(DriverName.DOCKER) for one in (node.facts, facts))
+    if draft.level < GIVE_UP_LEVEL or before is None or now is None or now.responds:
+        return 0
+    return draft.now_ms if before.responds else node.engine_down_at_ms
 
 
 def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:

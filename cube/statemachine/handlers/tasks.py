@@ -14,6 +14,7 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
+from cube.model.levels import GIVE_UP_LEVEL
 from cube.model.lifecycle import (
     ENDED,
     REVIVED,
@@ -26,7 +27,7 @@ from cube.model.lifecycle import (
 )
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStopped
 from cube.model.parsing.addresses import PORT_MAX
-from cube.model.reasons import StopReason
+from cube.model.reasons import GIVE_UPS, StopReason, TaskReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
 from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, Task
 from cube.statemachine.actors import named
@@ -230,10 +231,25 @@ def _revive(draft: Draft, node_id: NodeId) -> None:
         )
 
 
+def _give_up(draft: Draft, task: Task, item: c.TaskReport) -> bool:
+    """Mark the task as lost at its node's request, or record that a lost task has stopped."""
+    is_fenced = item.reason == TaskReason.ENGINE_GONE
+    is_news = task.state is TaskState.LOST and is_fenced and not task.is_fenced
+    if item.attempt != task.attempt or (task.ended and not is_news):
+        return False
+    message = item.message[:MESSAGE_CHARS_MAX]
+    lost = enter(draft, task, TaskState.LOST, reason=item.reason, message=message)
+    stopped_ms = max(task.created_at_ms, draft.now_ms - max(0, item.stopped_for_ms))
+    draft.put_task(msgspec.structs.replace(lost, finished_at_ms=stopped_ms), "state")
+    return True
+
+
 def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
+    if item.state is TaskState.LOST and item.reason in GIVE_UPS and draft.level >= GIVE_UP_LEVEL:
+        return _give_up(draft, task, item)
     moved = (item.state, item.attempt) != (task.state, task.attempt)
     if moved and (
-        item.state is TaskState.LOST  # only the leader marks tasks as lost
+        item.state is TaskState.LOST  # otherwise, only the leader marks tasks as lost
         or not may_move(task.state, task.attempt, item.state, item.attempt)
         or _revives_replaced_task(task, item)
     ):
@@ -246,7 +262,8 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         elif task.desired is not Desired.RUN and reason in ("", task.reason):
             # The node is only echoing the "lost" reason that it read from the state.
             reason = task.desired_reason
-            message = _ENDED_LATE.get(reason, "ended when its node was back")
+            if not task.is_given_up:
+                message = _ENDED_LATE.get(reason, "ended when its node was back")
     after = task
     if moved:
         after = enter(draft, task, item.state, reason=reason, message=message, attempt=item.attempt)

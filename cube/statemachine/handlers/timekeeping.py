@@ -55,7 +55,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Job: ("created_at_ms", "modified_at_ms"),
     JobVersion: ("created_at_ms",),
     JoinTokenRecord: ("created_at_ms",),
-    Node: ("status_at_ms", "joined_at_ms"),
+    Node: ("status_at_ms", "joined_at_ms", "engine_down_at_ms"),
     PushedImage: ("pushed_at_ms",),
     RepositoryCheck: ("at_ms", "passed_at_ms"),
     RepositoryClaim: ("at_ms",),

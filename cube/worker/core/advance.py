@@ -14,11 +14,13 @@ from cube.model.diagnostics.checks import target_of
 from cube.model.job import CheckType
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
 from cube.model.reasons import TaskReason
+from cube.model.storage.volumes import volumes_of
 from cube.worker.core.endings import (
     fail_attempt,
     finish,
     lose_lease,
     restart,
+    resume,
     shutdown_delay_ms,
     stop_on_request,
 )
@@ -122,6 +124,10 @@ def _has_other_partner(local: LocalTask) -> bool:
 def _run_phase(local: LocalTask, step: StepContext) -> bool:
     """Issue the current phase's instruction, or enter the next phase and return True."""
     match local.phase:
+        case Phase.WAITING | Phase.PREPARING | Phase.STARTING if _awaits_engine(local, step):
+            if local.driver not in step.down and local.attempt <= local.promised:
+                resume(local, step)
+                return True
         case Phase.WAITING | Phase.PREPARING | Phase.STARTING if is_on_hold(local, step):
             if local.view.reason != HOLD.reason:
                 local.set_status(reason=HOLD.reason, message=HOLD.message)
@@ -161,6 +167,19 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
         case Phase.HELD:
             raise AssertionError("held tasks are left alone")
     return False
+
+
+def _awaits_engine(local: LocalTask, step: StepContext) -> bool:
+    """Return True if the task must not start yet, because of an outage (see outages.py)."""
+    assert local.task is not None, "only wanted tasks are launched"
+    has_run = local.attempt > 1  # a new task keeps trying, and is soon rejected
+    if (has_run and local.driver in step.down) or local.driver in step.gone:
+        return True
+    if local.attempt <= local.promised:
+        return True
+    # Without a leader, a task that may run twice is better off running.
+    is_exclusive = local.group.is_leased or bool(local.copies or volumes_of(local.group))
+    return is_exclusive and local.task.attempt <= local.promised
 
 
 def _is_evidence(local: LocalTask) -> bool:
@@ -258,6 +277,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         return False
     tests_ports = not local.was_started
     local.was_started = local.may_run = True
+    local.survey, local.dead_since_ms = 0, None
     step.issue(
         local,
         functools.partial(Start, driver=local.driver, launch=launch, test_ports=tests_ports),

@@ -13,7 +13,7 @@ deployment. Waiting for the report delays a version's first tasks by about 30 ms
 from __future__ import annotations
 
 from cube.model.backoff import doubling_ms
-from cube.model.diagnostics.refusals import NODE_ERRORS, TRANSIENT
+from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERRORS, TRANSIENT
 from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
@@ -40,6 +40,8 @@ def on_done(
     """Handle a successful operation on the task. `digest` identifies the prepared image."""
     local.operation = 0
     local.tries = 0
+    if local.phase is not Phase.PREPARING:
+        local.blocked_since_ms = None
     if local.leftovers:
         local.leftovers.pop(0)
         return
@@ -116,6 +118,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
     """Update the task from the driver's observation of its running attempt."""
     if observation.state is RunState.RUNNING:
+        local.dead_since_ms, local.survey = None, 0
         local.had_partner = observation.partner
         local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
@@ -151,6 +154,10 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
     """Handle a failed operation on the task."""
     local.operation = 0
     settings = step.settings
+    if failure.code not in ENGINE_FAULTS:
+        local.blocked_since_ms = None
+    elif local.blocked_since_ms is None and failure.code != ENGINE_DOWN:
+        local.blocked_since_ms, local.blocked_by = step.now_ms, failure.message
     if local.phase in (Phase.PREPARING, Phase.STARTING) and not local.leftovers:
         _on_start_failed(local, failure, step)
         return
@@ -188,10 +195,9 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         return
     settings = step.settings
     # If the task has run on this node before, an engine outage does not count as a failed attempt.
-    # The task is rejected if the outage lasts too long.
-    waits = failure.code == "engine_down" and local.attempt > 1
+    waits = failure.code == ENGINE_DOWN and local.attempt > 1
     tries_max = settings.engine_retries_max if waits else settings.start_retries_max
-    if failure.transient and local.tries < tries_max:
+    if failure.transient and (local.tries < tries_max or _will_be_given_up(local, failure, step)):
         local.tries += 1
         retry_ms = doubling_ms(local.tries, settings.start_retry_ms, settings.start_retry_ms_max)
         local.due_ms = step.now_ms + retry_ms
@@ -201,6 +207,15 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         finish(local, TaskState.REJECTED, failure.code, failure.message)
     else:
         fail_attempt(local, Cause(failure.code, failure.message), step, kill=True)
+
+
+def _will_be_given_up(local: LocalTask, failure: InstructionFailed, step: StepContext) -> bool:
+    """Return True if the start is to be retried until it works, or another node has the task.
+
+    A leased task can move only once it has certainly stopped, so it must fail if the engine responds.
+    """
+    is_movable = failure.code == ENGINE_DOWN or not local.group.is_leased
+    return step.may_give_up and local.attempt > 1 and failure.code in ENGINE_FAULTS and is_movable
 
 
 def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool:

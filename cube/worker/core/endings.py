@@ -15,6 +15,8 @@ from __future__ import annotations
 import signal
 from typing import assert_never
 
+import msgspec
+
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import (
     INTERRUPTED,
@@ -104,6 +106,8 @@ def stop_on_request(local: LocalTask, step: StepContext) -> None:
     local.end = TaskState.COMPLETED
     local.cause = None
     if not local.may_run:
+        if view.exit_code == 0:  # an interrupted attempt must not pass for finished work
+            local.view = msgspec.structs.replace(view, exit_code=None)
         _remove(local)
         return
     delay_ms = shutdown_delay_ms(local) if is_serving else 0
@@ -143,6 +147,15 @@ def restart(local: LocalTask, step: StepContext) -> None:
         local.due_ms = None
     else:
         fail_attempt(local, Cause(RESTART_ASKED, "restarted on request"), step, kill=False)
+
+
+def resume(local: LocalTask, step: StepContext) -> None:
+    """Announce the next attempt of a task that was given up, now that its engine is back."""
+    local.attempt, local.may_run = local.promised, False
+    cause = Cause(INTERRUPTED, f"{local.driver} is responding again")
+    _schedule_next_attempt(
+        local, cause, f"{cause.message} (attempt {local.attempt + 1})", step.now_ms
+    )
 
 
 def finish(

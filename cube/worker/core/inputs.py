@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import LaunchCopy, Observation
 from cube.model.task import Task
@@ -39,6 +40,7 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool
     node_name: str = ""
     holds: dict[str, tuple[str, ...]] = {}
+    may_give_up: bool = False  # whether the cluster's level lets a node report a task as lost
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -56,6 +58,20 @@ class Observed(msgspec.Struct, frozen=True):
 
     driver: str
     observation: Observation
+
+
+class Doubted(msgspec.Struct, frozen=True):
+    """A notification that a driver's engine may be gone. The worker checks with a Survey."""
+
+    driver: str
+
+
+class Surveyed(msgspec.Struct, frozen=True):
+    """The result of a Survey instruction. `stopped` is None if the engine responds."""
+
+    token: int
+    driver: str
+    stopped: frozenset[TaskId] | None
 
 
 class InstructionDone(msgspec.Struct, frozen=True):
@@ -126,6 +142,8 @@ Input = (
     Assignments
     | Recovered
     | Observed
+    | Doubted
+    | Surveyed
     | InstructionDone
     | InstructionFailed
     | ProbeResult

@@ -27,6 +27,20 @@ class Recover(msgspec.Struct, frozen=True):
         return f"recover what {self.driver} has"
 
 
+class Survey(msgspec.Struct, frozen=True):
+    """An instruction to check a driver's engine, and to look for the tasks without it if it is down.
+
+    The result is a Surveyed input. See cube.ports.outages.
+    """
+
+    token: int
+    driver: str
+    task_ids: tuple[TaskId, ...]
+
+    def describe(self) -> str:
+        return f"survey {self.driver}"
+
+
 class Prepare(msgspec.Struct, frozen=True):
     token: int
     driver: str
@@ -155,4 +169,4 @@ class WakeAt(msgspec.Struct, frozen=True):
 
 
 DriverInstruction = Prepare | Start | Inspect | Stop | Kill | Remove
-Instruction = Recover | DriverInstruction | Cancel | Probe | Report | WakeAt
+Instruction = Recover | Survey | DriverInstruction | Cancel | Probe | Report | WakeAt

@@ -122,6 +122,17 @@ class LocalTask:
     acknowledged_index: int = 0
     again_ms: int = 0
     again_tries: int = 0
+    # The remaining fields are explained in outages.py.
+    override: TaskReport | None = None  # what to report instead of `view`
+    dead_since_ms: int | None = None  # when a survey first found that no attempt runs
+    survey: int = 0  # the token of the last survey, unless a Start has been issued since
+    promised: int = 0  # nothing may start until the state shows an attempt after this one
+    blocked_since_ms: int | None = None  # since when the engine has failed to start or stop it
+    blocked_by: str = ""
+
+    @property
+    def report(self) -> TaskReport:
+        return self.override or self.view
 
     @property
     def is_wanted(self) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.diagnostics.failures import Failure
+from cube.model.diagnostics.refusals import ENGINE_DOWN
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DriverName
 from cube.model.launch import Observation, RunState
@@ -30,9 +31,10 @@ from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
 from cube.worker.core.endings import finish
 from cube.worker.core.health import changed_checks
 from cube.worker.core.holds import may_use
-from cube.worker.core.instructions import Instruction, WakeAt
+from cube.worker.core.instructions import Instruction, Survey, WakeAt
 from cube.worker.core.launch import LocalNode
 from cube.worker.core.local_task import LocalTask, Phase
+from cube.worker.core.outages import Outage, review
 from cube.worker.core.partners import is_partner, partner_now
 from cube.worker.core.reports import ReportQueue
 from cube.worker.core.settings import WorkerSettings
@@ -44,6 +46,9 @@ class _DriverRecord(msgspec.Struct):
     is_asked: bool = False  # whether a Recover instruction is in progress
     failures: int = 0
     due_ms: int = 0  # time at which the next Recover instruction is due
+    outage: Outage = msgspec.field(default_factory=Outage)
+    is_surveyed: bool = False  # whether a Survey instruction is in progress
+    survey_due_ms: int | None = None  # None while there is no reason to doubt the engine
 
 
 class Worker:
@@ -100,6 +105,7 @@ class Worker:
         for item in inputs:
             self._handle_input(item)
         self._recover_drivers()
+        self._survey_drivers()
         self._pop_timers()
         while self._touched:
             touched, self._touched = self._touched, {}
@@ -160,6 +166,10 @@ class Worker:
                 self._on_recovered(item)
             case i.Observed():
                 self._on_observed(item)
+            case i.Doubted():
+                self._doubt(item.driver)
+            case i.Surveyed():
+                self._on_surveyed(item)
             case i.InstructionDone():
                 local = self._task_for_token(item.token)
                 if local is not None:
@@ -193,6 +203,7 @@ class Worker:
             return
         self._index = self._outbox.state_index = wanted.index
         self._leader_now_ms = wanted.leader_now_ms
+        self._context.may_give_up = wanted.may_give_up
         node = self._context.node
         if wanted.node_name and wanted.node_name != node.name:
             self._context.node = msgspec.structs.replace(node, name=wanted.node_name)
@@ -312,6 +323,7 @@ class Worker:
         driver = self._drivers[name]
         driver.is_asked = False
         driver.failures += 1
+        self._doubt(name)
         driver.due_ms = self._context.now_ms + doubling_ms(
             driver.failures, self._settings.recover_retry_ms, self._settings.recover_retry_ms_max
         )
@@ -322,6 +334,61 @@ class Worker:
                     reason=failure.code, message=f"waiting for {name}: {failure.message}"
                 )
                 self._touch(local.id)
+
+    def _doubt(self, name: str) -> None:
+        driver = self._drivers[name]
+        if driver.survey_due_ms is None and self._context.may_give_up:
+            driver.survey_due_ms = self._context.now_ms
+
+    def _survey_drivers(self) -> None:
+        """Issue the surveys that are due. They end when the engine responds, or has no tasks left."""
+        context = self._context
+        for name, driver in self._drivers.items():
+            due_ms = driver.survey_due_ms
+            if due_ms is None or due_ms > context.now_ms or driver.is_surveyed:
+                continue
+            tasks = [one for one in self._tasks.values() if one.driver == name]
+            tasks = [one for one in tasks if one.phase is not Phase.DONE]
+            if not tasks:
+                self._note_engine(name, is_down=False)
+                continue
+            driver.is_surveyed, token = True, context.token()
+            asked = [one for one in tasks if not (one.operation and one.phase is Phase.STARTING)]
+            for local in asked:
+                local.survey = token
+            context.instructions.append(Survey(token, name, tuple(one.id for one in asked)))
+
+    def _on_surveyed(self, item: i.Surveyed) -> None:
+        driver, now_ms = self._drivers[item.driver], self._context.now_ms
+        driver.is_surveyed = False
+        is_back = item.stopped is None and driver.outage.is_down
+        self._note_engine(item.driver, is_down=item.stopped is not None)
+        if is_back:
+            driver.due_ms = now_ms
+        for local in self._tasks.values():
+            if local.driver != item.driver or local.phase is Phase.DONE:
+                continue
+            self._touch(local.id)
+            if is_back and local.tries:
+                local.due_ms = None  # retry at once
+            if item.stopped is None or local.survey != item.token:
+                continue
+            if local.id not in item.stopped:
+                local.dead_since_ms = None
+            elif local.dead_since_ms is None:
+                local.dead_since_ms = now_ms
+                local.is_hinted |= local.phase is Phase.RUNNING
+
+    def _note_engine(self, name: str, *, is_down: bool) -> None:
+        driver, context, give_up_ms = self._drivers[name], self._context, self._settings.give_up_ms
+        driver.outage.note(is_down, context.now_ms, give_up_ms)
+        driver.survey_due_ms = context.now_ms + self._settings.survey_ms if is_down else None
+        context.down.discard(name)
+        context.gone.discard(name)
+        if is_down:
+            context.down.add(name)
+        if driver.outage.downtime_ms(context.now_ms) >= give_up_ms:
+            context.gone.add(name)
 
     def _on_observed(self, item: i.Observed) -> None:
         seen = item.observation
@@ -345,6 +412,8 @@ class Worker:
         local = self._task_for_token(failure.token)
         if local is not None:
             on_failed(local, failure, self._context)
+            if failure.code == ENGINE_DOWN:
+                self._doubt(local.driver)
 
     def _task_for_token(self, token: int) -> LocalTask | None:
         """Return the task that is waiting for the instruction with this token.
@@ -384,6 +453,7 @@ class Worker:
             # A restarted partner keeps its container, so only the driver can tell its networks apart.
             local.is_hinted |= local.may_run and local.partner not in ("", before)
         advance(local, self._context)
+        review(local, self._context)
         for follower in map(self._tasks.__getitem__, self._followers):
             if is_partner(local, follower) and follower.partner != self._partner_of(follower):
                 self._touch(follower.id)
@@ -431,6 +501,11 @@ class Worker:
         due = [self._timers[0][0]] if self._timers else []
         if self._index >= 0:
             due += [driver.due_ms for driver in self._drivers.values() if not driver.is_asked]
+        due += [
+            driver.survey_due_ms
+            for driver in self._drivers.values()
+            if driver.survey_due_ms is not None and not driver.is_surveyed
+        ]
         report_due_ms = self._outbox.next_due_ms(self._tasks, now_ms)
         if report_due_ms is not None:
             due.append(report_due_ms)

@@ -98,7 +98,7 @@ class ReportQueue:
             if local is None or not _needs_report(local, self.state_index):
                 del self._dirty[task_id]
             elif _earliest_send_ms(local, self._settings, now_ms) <= now_ms:
-                reports.append(local.view)
+                reports.append(local.report)
                 if len(reports) == REPORTS_MAX:
                     break
         return reports
@@ -153,9 +153,9 @@ def _needs_report(local: LocalTask, state_index: int) -> bool:
     if task is None or task.released:
         return False
     _shorten(local)
-    if is_reflected(task, local.view):
+    if is_reflected(task, local.report):
         local.again_tries = 0
-        if local.view == local.acknowledged:
+        if local.report == local.acknowledged:
             return False
     return _is_valid_transition(task, local, state_index)
 
@@ -195,7 +195,7 @@ def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool
     is_ahead = state_index < local.acknowledged_index
     if is_ahead and may_move(state, attempt, last_report.state, last_report.attempt):
         state, attempt = last_report.state, last_report.attempt
-    view = local.view
+    view = local.report
     if (state, attempt) == (view.state, view.attempt):
         return True
     if may_move(state, attempt, view.state, view.attempt):
@@ -204,7 +204,8 @@ def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool
         state, attempt, TaskState.FAILED, view.attempt
     ):
         local.end = TaskState.FAILED
-        local.view = msgspec.structs.replace(view, state=TaskState.FAILED)
+        local.view = msgspec.structs.replace(local.view, state=TaskState.FAILED)
+        local.override = local.override and msgspec.structs.replace(view, state=TaskState.FAILED)
         return True
     return False
 
@@ -241,8 +242,8 @@ def _earliest_send_ms(local: LocalTask, settings: WorkerSettings, now_ms: int) -
     A report may be sent immediately, unless it repeats the previous report or the task has reached
     its rate limit.
     """
-    if local.view == local.acknowledged:
+    if local.report == local.acknowledged:
         return local.again_ms
-    if local.view.state in ENDED or len(local.reports_ms) < settings.reports_per_minute_max:
+    if local.report.state in ENDED or len(local.reports_ms) < settings.reports_per_minute_max:
         return now_ms
     return local.reports_ms[-settings.reports_per_minute_max] + MINUTE_MS

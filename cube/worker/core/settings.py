@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.lifecycle import GIVE_UP_MS
+
 
 class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The worker's timeouts and retry limits.
@@ -38,8 +40,10 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     )
     # number of retries after a transient error while preparing or starting a task
     start_retries_max: int = 3
-    # Number of retries during an engine outage, for a task that has already run on this node. They
-    # take about five minutes, after which the task can move to another node.
+    give_up_ms: int = GIVE_UP_MS  # see cube.worker.core.outages
+    survey_ms: int = 1_000  # interval between looks at the host while an engine is down
+    # Number of retries during an engine outage, for a task that has already run on this node but
+    # cannot be given up yet (levels.GIVE_UP_LEVEL). They take about five minutes.
     engine_retries_max: int = 32
     start_retry_ms: int = 1_000  # delay before retrying a start; doubles each time
     start_retry_ms_max: int = 10_000

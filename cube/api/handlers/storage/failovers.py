@@ -12,13 +12,15 @@ from cube.api.render_volumes import failover_view, whole_second
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.missing_data import remedies
 from cube.model.diagnostics.volume_standbys import (
+    absent_part,
     describe_salvage,
     present_home,
 )
 from cube.model.failovers import is_gone, is_last_copy, is_out_of_reach, leases_of_set, usable_copy
+from cube.model.lifecycle import GIVE_UP_MS
 from cube.model.storage.operations import OperationKind, StartVolumeOperation, VolumeData
 from cube.model.storage.standbys import AcknowledgeFailover, Failover, StandbyCopy
-from cube.model.units import format_time, listed
+from cube.model.units import format_duration, format_time, listed
 from cube.model.views.volumes import Acknowledged, FailoverPlan, OperationView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named
 from cube.model.volume_sets import VolumeSet
@@ -79,11 +81,19 @@ def _copy_to_use(
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
         detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
-        if not node.accepts_tasks:
+        if node.engine_down_at_ms:
+            detail = f"Docker on {home} is down, but the volume's tasks may still be running there"
+            hint = (
+                f"start Docker on {home}    (loses nothing)\n"
+                f"try again in {format_duration(GIVE_UP_MS)}    (if the tasks have stopped)\n"
+                f"turn {home} off, and try again    (if they have not)"
+            )
+        elif not node.accepts_tasks:
             hint += f"\ncube node show {home}    (a failover is possible once it is down)"
         raise Problem("refused", detail, hint=hint)
-    other = f"bring {home} back    (loses nothing)"
-    if not is_gone(state, data.node_id):
+    absent = absent_part(state, data.node_id, home)
+    other = f"bring {absent} back    (loses nothing)"
+    if not absent:
         other = "\n".join(remedies(state, data))
     elif state.settings.volumes.repository:
         other += f"\ncube volume restore {reference}    (uses a backup)"
@@ -113,7 +123,8 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
         return (kept, moved, *(f"warning: {one}" for one in warnings))
     if volume_set.node_id in state.nodes:
         if not state.storage.missing(volume_set.node_id, volume_set.names):
-            lines.append(f"if you wait and {home} comes back, nothing is lost")
+            absent = absent_part(state, volume_set.node_id, home)
+            lines.append(f"if you wait and {absent} comes back, nothing is lost")
         lines.append(f"the data on {home} is set aside, not deleted")
     backup = state.storage.data_of(volume_set.node_id, name).backup
     if backup is not None and backup.at_ms > copy.at_ms:

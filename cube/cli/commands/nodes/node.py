@@ -67,6 +67,8 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
     rows = []
     for found in nodes:
         status = style.state(found.status)
+        if found.status == "ready" and found.engine_down_at:
+            status = style.paint("engine down", "red")
         if found.back_within is not None:
             status = clean(found.status_reason)
         if found.draining:

@@ -39,6 +39,9 @@ CONNECT_S = 5.0  # a listening engine accepts connections immediately
 FACTS_S = 60.0
 PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
+_NO_SOCKET = "socket not found; is Docker installed and running?"
+_REFUSED = "connection refused; the engine is not running"
+
 Client = docker.APIClient
 
 
@@ -280,16 +283,21 @@ def describe(error: BaseException) -> str:
     if isinstance(error, TimeoutError) or "timed out" in text.lower():
         return "not responding (timed out)"
     for phrase, meaning in (
-        ("FileNotFoundError", "socket not found; is Docker installed and running?"),
-        ("No such file or directory", "socket not found; is Docker installed and running?"),
+        ("FileNotFoundError", _NO_SOCKET),
+        ("No such file or directory", _NO_SOCKET),
         ("PermissionError", "permission denied; add the agent's user to the docker group"),
         ("Permission denied", "permission denied; add the agent's user to the docker group"),
-        ("Connection refused", "connection refused; the engine is not running"),
-        ("ConnectionRefusedError", "connection refused; the engine is not running"),
+        ("Connection refused", _REFUSED),
+        ("ConnectionRefusedError", _REFUSED),
     ):
         if phrase in text or phrase == type(error).__name__:
             return meaning
     return shorten(text) or type(error).__name__
+
+
+def is_absent(reason: str) -> bool:
+    """Return True if a reason from describe() means that no engine listens at the address."""
+    return reason.endswith((_NO_SOCKET, _REFUSED))
 
 
 def is_timeout(reason: str) -> bool:

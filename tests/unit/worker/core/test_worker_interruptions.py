@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from cube.model.ids import TaskId
@@ -90,8 +91,14 @@ def test_externally_stopped_task_is_not_restarted_if_the_cluster_also_asked_it_t
     in_world(scenario)
 
 
-def test_task_waiting_to_restart_is_rejected_only_after_a_long_container_engine_outage() -> None:
+def hold_level(world: World) -> None:
+    """Keep the cluster at the level of release 0.3.0, at which no node gives up its tasks."""
+    world.states.state = msgspec.structs.replace(world.states.state, level=4)
+
+
+def test_task_below_level_5_is_rejected_only_after_a_long_engine_outage() -> None:
     async def scenario(world: World) -> None:
+        hold_level(world)
         [id_, other] = world.run(count=2, restart=RestartPolicy(attempts=1))
         for task_id in (id_, other):
             await world.until_state(task_id, S.RUNNING)
@@ -118,8 +125,9 @@ def test_task_waiting_to_restart_is_rejected_only_after_a_long_container_engine_
     in_world(scenario, EXACT)
 
 
-def test_rejected_task_is_not_restarted_when_the_engine_returns() -> None:
+def test_rejected_task_below_level_5_is_not_restarted_when_the_engine_returns() -> None:
     async def scenario(world: World) -> None:
+        hold_level(world)
         [id_] = world.run(restart=RestartPolicy(policy=RestartCondition.NEVER))
         await world.until_state(id_, S.RUNNING)
         world.host.end(NODE, id_, 0, 0, interrupted=STOPPED)

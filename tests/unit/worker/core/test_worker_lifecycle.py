@@ -383,9 +383,10 @@ def test_stop_is_retried_until_the_engine_responds() -> None:
         await world.until_state(id_, S.RUNNING)
         world.host.engine_down = True
         world.stop(id_)
-        await world.pass_ms(100_000)
+        await world.pass_ms(20_000)
         assert world.task(id_).state is S.STOPPING
         assert "the fake engine is down" in world.task(id_).message
+        await world.pass_ms(80_000)
         assert not world.task(id_).released
         world.host.engine_down = False
         await world.until_state(id_, S.COMPLETED)

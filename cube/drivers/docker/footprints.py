@@ -1,0 +1,115 @@
+"""Tell without the engine whether a task's container has stopped.
+
+The kernel names each container's cgroup after its id, so one file per task records that id before
+the container starts. Finding no process proves something only if the engine's containers are
+visible here at all, which a remote engine's are not, and if no record is missing. The file
+WITNESS says that both hold. The files survive a restart of the agent, and a reboot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from cube.drivers.docker.leases.reach import processes_of
+from cube.drivers.process.host import read_text
+from cube.model.ids import TaskId
+
+log = logging.getLogger(__name__)
+
+DIRECTORY = "containers"  # inside the data directory
+WITNESS = ".visible"  # holds the engine's address
+STARTING = " starting"  # follows an id until the engine has answered the request to start it
+
+
+class Footprints:
+    """The records of one node's containers. The methods block, and may run on any thread."""
+
+    def __init__(self, data_dir: str, address: str) -> None:
+        """Create the object. Without `data_dir`, no task is ever known to have stopped."""
+        self._directory = Path(data_dir, DIRECTORY) if data_dir else None
+        self._address = address
+        self._written: dict[str, str] = {}
+        self._is_complete = False  # whether every running container has a record
+        self._has_failed = False  # whether a WITNESS may be left that is no longer true
+
+    def starting(self, task_id: TaskId, container_id: str) -> None:
+        self._write(task_id, container_id + STARTING)
+
+    def started(self, task_id: TaskId, container_id: str) -> None:
+        self._write(task_id, container_id)
+        self._witness(container_id)
+
+    def _witness(self, container_id: str) -> None:
+        is_due = container_id and self._is_complete and WITNESS not in self._written
+        if is_due and processes_of(container_id):
+            self._write(WITNESS, self._address)
+
+    def update(self, running: dict[TaskId, str], is_known: Callable[[TaskId], bool]) -> None:
+        """Record all running containers, and forget the tasks that the engine no longer has."""
+        if self._directory is None:
+            return
+        self._is_complete = True
+        for task_id, container_id in running.items():
+            if task_id not in self._written:  # otherwise `running` may be older than the record
+                self._write(task_id, container_id)
+        self._witness(next(iter(running.values()), ""))
+        with contextlib.suppress(OSError):
+            for path in self._directory.iterdir():
+                if not path.name.startswith(WITNESS) and not is_known(TaskId(path.stem)):
+                    self._written.pop(path.name, None)
+                    path.unlink()
+
+    def stopped(self, task_ids: Collection[TaskId], *, may_resume: bool) -> frozenset[TaskId]:
+        """Return the tasks that have certainly stopped.
+
+        `may_resume` means that the engine hangs, and may still carry out the requests that it has.
+        """
+        directory = self._directory
+        if directory is None or self._has_failed:
+            return frozenset()
+        if read_text(str(directory / WITNESS)) != self._address:
+            return frozenset()
+        records = {task_id: read_text(str(directory / task_id)) for task_id in task_ids}
+        cgroups = _all_cgroups()
+        return frozenset(
+            task_id
+            for task_id, record in records.items()
+            if cgroups and not (may_resume and record.endswith(STARTING))
+            if not _has_processes(record.removesuffix(STARTING), cgroups)
+        )
+
+    def _write(self, name: str, text: str) -> None:
+        if self._directory is None or self._written.get(name) == text:
+            return
+        path = self._directory / name
+        try:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            new = path.with_name(f"{name}.new")
+            new.write_text(text)
+            new.replace(path)
+        except OSError as error:
+            log.warning("container_not_recorded task=%s cause=%s", name, error)
+            self._is_complete = False
+            self._written.pop(name, None)
+            self._written.pop(WITNESS, None)
+            self._has_failed = True
+            with contextlib.suppress(OSError):
+                (self._directory / WITNESS).unlink()
+        else:
+            self._written[name] = text
+            self._has_failed &= name != WITNESS
+
+
+def _all_cgroups() -> str:
+    """Return the cgroups of all processes as one text, or "" if they cannot be listed."""
+    with contextlib.suppress(OSError):
+        pids = [path for path in Path("/proc").iterdir() if path.name.isdigit()]
+        return "".join(read_text(f"{path}/cgroup") for path in pids)
+    return ""
+
+
+def _has_processes(container_id: str, cgroups: str) -> bool:
+    return bool(container_id) and container_id in cgroups and bool(processes_of(container_id))
