@@ -72,7 +72,7 @@ class NodeNetworking:
         self.identities = self._network.identities
         probe = LinuxProbe(wanted.interface, lambda: self.identities.mac_address(PROBE_ID))
         self._probes = PathProbes(
-            probe, lambda: self._loop.real, base.state, base.facts_changed.set
+            probe, self._network, lambda: self._loop.real, base.state, base.facts_changed.set
         )
         self._sites = NodeSites(base, self._remote_engine_reason)
         self.launches = LaunchNetworks(

@@ -47,6 +47,7 @@ SINCE: dict[str, int] = {
     "Node.shutdown": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
+    "PathReport.mtus": 5,
     "RecordStandbyRound.deleted": 5,
     "ReportVolumes": 5,
     "SeenVolume": 5,

@@ -404,6 +404,10 @@ def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop:
             sock = stack.enter_context(containers[0].dial(web, 80))
             open_.setdefault(ask(sock)[0].split()[1], sock)
         lost = open_[containers[2].host_name]
+        waiting = stack.enter_context(containers[1].dial(web, 80))
+        while ask(waiting)[0].split()[1] != containers[2].host_name:
+            waiting = stack.enter_context(containers[1].dial(web, 80))
+        waiting.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         dead.kill()
         shop.run(3, "ip", "link", "set", "eth0", "down")
         for _ in range(20):
@@ -411,6 +415,8 @@ def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop:
             with containers[0].dial(web, 80) as sock:
                 ask(sock)
         shop.wait_for("the open one is reset", lambda: is_reset(lost))
+        with pytest.raises(ConnectionResetError):
+            waiting.recv(1)  # this client sends nothing that could be answered
     shop.wait_for("it can be removed", lambda: shop.try_cube("node", "rm", dead.name))
     shop.run(3, "ip", "link", "set", "eth0", "up")
     interfaces = shop.run(3, "ip", "-o", "link").count(INTERFACE)

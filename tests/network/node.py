@@ -6,6 +6,7 @@ Usage: python -m tests.network.node DIRECTORY INTERFACE ADDRESS PORT
 from __future__ import annotations
 
 import asyncio
+import functools
 import sys
 import time
 from pathlib import Path
@@ -13,10 +14,26 @@ from pathlib import Path
 import msgspec
 
 from cube.host.file_disk import FileDisk
+from cube.model.cluster import ClusterState
 from cube.model.errors import CubeError
-from cube.model.ids import TaskId
-from cube.network.adapters.linux.network import LinuxNetwork
+from cube.model.ids import NodeId, TaskId
+from cube.model.levels import LEVEL
+from cube.model.network.addressing import PathReport
+from cube.network import path_probes
+from cube.network.adapters.linux.network import PROBE_ID, LinuxNetwork
+from cube.network.adapters.linux.probe import LinuxProbe
 from cube.network.core.values import NodeNetwork
+from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
+
+ROUND_S = 0.3
+
+
+@functools.cache
+def probed_state() -> ClusterState:
+    """Return a state in which nodes 1 and 2 answer probes."""
+    mesh = msgspec.structs.replace(mesh_facts("n1").mesh, path=PathReport())
+    facts = [mesh_facts(name, id=NodeId(name), mesh=mesh, level=LEVEL) for name in ("n1", "n2")]
+    return MeshCluster(*facts).state
 
 
 class Order(msgspec.Struct):
@@ -39,6 +56,10 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
             await network.apply(last)
             mended += 1
 
+    path_probes.ROUND_S = ROUND_S
+    probe = LinuxProbe(interface, lambda: network.identities.mac_address(PROBE_ID))
+    probes = path_probes.PathProbes(probe, network, lambda: last, probed_state, lambda: None)
+    probing: asyncio.Task[None] | None = None
     tasks: set[asyncio.Task[None]] = set()
     network.on_external_change(on_external_change)
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):
@@ -56,6 +77,14 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
                 case "take_down":
                     last = None
                     await network.take_down()
+                case "probe":
+                    probing = asyncio.create_task(probes.run())
+                case "stop_probing":
+                    assert probing is not None
+                    probing.cancel()
+                    await asyncio.wait([probing])
+                case "report":
+                    answer = probes.report
                 case "mended":
                     answer = mended
                 case command if command.startswith("mac "):

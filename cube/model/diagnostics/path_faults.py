@@ -19,7 +19,7 @@ WARNINGS_MAX = 3
 
 
 class PathFault(msgspec.Struct, frozen=True):
-    """A node whose tasks are cut off from the network.
+    """A node whose tasks are cut off from the network, or can send only small packets.
 
     The `remedy` text begins by naming the node that needs fixing.
     """
@@ -67,6 +67,30 @@ def path_faults(state: ClusterState) -> list[PathFault]:
         peers = sorted(nodes[other].name for path in own for other in path - {number})
         if peers or reports[number].resolver_fails:
             faults.append(_fault(nodes[number], reports[number], peers))
+    return faults + _narrow_paths(nodes, reports)
+
+
+def _narrow_paths(nodes: dict[int, Node], reports: dict[int, PathReport]) -> list[PathFault]:
+    """Return a fault for each node that large packets do not reach or leave, naming a path once."""
+    mtus: dict[frozenset[int], int] = {}
+    for number, report in reports.items():
+        for other, mtu in report.mtus:
+            if other in nodes:
+                path = frozenset((number, other))
+                mtus[path] = min(mtu, mtus.get(path, mtu))
+    counts = Counter(number for path in mtus for number in path)
+    faults = []
+    for number in sorted(counts, key=lambda number: (-counts[number], number)):
+        own = {path: mtus.pop(path) for path in list(mtus) if number in path}
+        if own:
+            node, mtu = nodes[number], min(own.values())
+            peers = sorted(nodes[other].name for path in own for other in path - {number})
+            summary = (
+                f"large packets are lost between {node.name} and {listed(peers, NAMED_MAX)}, so "
+                f"Cube has lowered the MTU of their tasks' traffic to {mtu}"
+            )
+            remedy = f"on {node.name}: repair the path, or set [network] mtu = {mtu} and restart the agent"
+            faults.append(PathFault(node, summary, remedy))
     return faults
 
 

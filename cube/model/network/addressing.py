@@ -65,13 +65,15 @@ class PathReport(msgspec.Struct, frozen=True):
     """The failures that a node found by probing the task network.
 
     `unreachable` has at most UNREACHABLE_MAX node numbers. `firewall` and `interface` (the prefix
-    of the node's interface names) are set only while there is a failure.
+    of the node's interface names) are set only while there is a failure. `mtus` has up to as
+    many (node number, MTU) pairs, for the nodes that only smaller packets than usual reach.
     """
 
     resolver_fails: bool = False
     unreachable: tuple[int, ...] = ()
     firewall: Firewall = Firewall.NONE
     interface: str = ""
+    mtus: tuple[tuple[int, int], ...] = ()
 
 
 class Mesh(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ tests/network runs the same contract tests against the fake and the real impleme
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from cube.model.network.addressing import Firewall, Mesh
@@ -41,21 +41,33 @@ class Network(Protocol):
         ...
 
 
+class PathLimits(Protocol):
+    """The MTUs of the routes to nodes that full-size packets do not reach, by node number."""
+
+    def path_limits(self) -> Mapping[int, int]:
+        """Return the limits. They outlive this process."""
+        ...
+
+    async def limit_paths(self, limits: Mapping[int, int]) -> None:
+        """Replace the limits, which do not apply to probes. Raise Unavailable on failure."""
+        ...
+
+
 class PathProbe(Protocol):
     """An endpoint that sends probes as if it were a local task, and answers other nodes' probes."""
 
     interface: str  # the prefix of this node's interface names
 
-    async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
-        """Send a probe to each of the nodes with the given numbers.
+    async def send(self, network: NodeNetwork, sizes: Mapping[int, Sequence[int]]) -> None:
+        """Send IP packets of the given sizes to the nodes with the given numbers.
 
-        This node's own number stands for the local resolver. Raise Unavailable if the probes cannot
-        be sent.
+        This node's own number stands for the local resolver. A size of 0 asks for the small probe
+        that release 0.3.0 answers. Raise Unavailable if the probes cannot be sent.
         """
         ...
 
-    def answered(self) -> set[int]:
-        """Return the numbers of the nodes that have replied since the last send()."""
+    def answered(self) -> Mapping[int, int]:
+        """Return the size of the largest probe that each node has answered since the last send()."""
         ...
 
     async def suspected_firewall(self) -> Firewall:

@@ -11,7 +11,7 @@ from cube.model.diagnostics.path_faults import path_faults, path_warnings
 from cube.model.job import PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import UNREACHABLE_MAX, Firewall, Mesh, PathReport
-from cube.network.core.probing import broken_paths, count_misses, next_targets
+from cube.network.core.probing import PathMtu, broken_paths, count_misses, next_targets
 from cube.scheduler.why import network
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 from tests.support.builders import job
@@ -67,6 +67,44 @@ def test_network_fault_is_attributed_to_the_most_likely_node(
     reports: tuple[PathReport | None, ...], blamed: list[str]
 ) -> None:
     assert [fault.node.name for fault in path_faults(cluster_with(*reports).state)] == blamed
+
+
+@pytest.mark.parametrize(
+    ("full", "paths", "limits"),
+    [
+        (1420, [1420, 1420], [0, 0]),
+        (1420, [1330, 1330, 1330, 1330, 1420], [0, 0, 1320, 1320, 0]),
+        (1420, [0, 0, 0, 0, 1420], [0, 0, 0, 0, 0]),  # a broken path is not a narrow one
+        (1420, [0, 1330, 1420, 0, 1330], [0, 0, 0, 0, 0]),  # nor is a lossy one
+        (1420, [1330] * 3 + [0, 0] + [1010] * 2, [0, 0, 1320, 1320, 1320, 1320, 1000]),
+        (1420, [1330] * 3 + [1370] * 3, [0, 0, 1320, 1340, 1360, 1360]),
+        (8920, [1440] * 4 + [8920], [0, 0, 1420, 1420, 0]),
+    ],
+)
+def test_mtu_follows_the_largest_packet_that_the_path_carries_in_each_round(
+    full: int, paths: list[int], limits: list[int]
+) -> None:
+    mtu, found = PathMtu(), []
+    for path in paths:
+        mtu = mtu.after(max((size for size in mtu.sizes(full) if size <= path), default=0), full)
+        found.append(mtu.limit_bytes)
+    assert found == limits
+
+
+def test_healthy_path_costs_one_probe_per_round() -> None:
+    assert PathMtu().after(1420, 1420).sizes(1420) == [1420]
+
+
+def test_narrow_paths_are_reported_once_with_their_nodes_and_the_smallest_mtu() -> None:
+    to_n3 = PathReport(mtus=((3, 1340),))
+    cluster = cluster_with(to_n3, to_n3, PathReport(mtus=((1, 1320),)))
+    cluster.submit(job("shop", {"db": container()}))
+    cluster.run("shop", "db", "n3")
+    for [text] in (path_warnings(cluster.state), why(cluster.state)):
+        assert "large packets are lost between n3 and n1" in text
+        assert "n2" in text
+        assert "MTU" in text
+        assert "[network] mtu = 1320" in text
 
 
 def test_node_that_is_not_ready_is_not_blamed_for_a_network_fault() -> None:

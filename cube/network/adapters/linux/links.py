@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from cube.model.network.addressing import Transport, gateway, node_network, services_network
+from cube.model.network.addressing import (
+    Transport,
+    gateway,
+    node_network,
+    probe_address,
+    services_network,
+)
 from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import NodeNetwork, Peer
 
@@ -78,8 +84,13 @@ def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> st
     return _text(lines)
 
 
-def connect(wanted: NodeNetwork, names: Names, current: HostState) -> str:
-    """Return the commands that bring interfaces up and reconcile addresses, routes and rules."""
+def connect(
+    wanted: NodeNetwork, names: Names, current: HostState, limits: Mapping[int, int] | None = None
+) -> str:
+    """Return the commands that bring interfaces up and reconcile addresses, routes and rules.
+
+    `limits` holds the MTUs of the paths that are narrower than the tunnel, by node number.
+    """
     gate = gateway(wanted.range, wanted.number)
     lines = [
         f"link set {names.parent} mtu {wanted.mtu} up",
@@ -101,7 +112,7 @@ def connect(wanted: NodeNetwork, names: Names, current: HostState) -> str:
             f"addr replace {gate}/32 dev {names.inbound}",
         ]
         lines += [line for peer in remote(wanted) for line in _neighbours(wanted, names, peer)]
-    routes = dict(_routes(wanted, names))
+    routes = dict(_routes(wanted, names, limits or {}))
     lines += [f"route replace {route} table {table}" for (table, _), route in routes.items()]
     lines += [f"route del {to} table {table}" for table, to in sorted(current.routes - set(routes))]
     rules = list(_rules(wanted, names))
@@ -163,7 +174,9 @@ def _neighbours(wanted: NodeNetwork, names: Names, peer: Peer) -> Iterator[str]:
         yield f"{entry} dev {names.tunnel} nud permanent"
 
 
-def _routes(wanted: NodeNetwork, names: Names) -> Iterator[tuple[tuple[int, str], str]]:
+def _routes(
+    wanted: NodeNetwork, names: Names, limits: Mapping[int, int]
+) -> Iterator[tuple[tuple[int, str], str]]:
     """Yield each route, keyed by table and destination.
 
     Each node has its own tables, because two nodes on one host may route to the same peer.
@@ -178,11 +191,17 @@ def _routes(wanted: NodeNetwork, names: Names) -> Iterator[tuple[tuple[int, str]
         )
         via = f"via {peer_gateway} dev {names.tunnel} onlink"
         next_hop = via if wanted.transport is Transport.PLAIN else f"dev {names.tunnel}"
-        yield (names.marks, to), f"{to} {next_hop} {source}"
+        mtu = inbound_mtu = ""
+        if limit := limits.get(peer.number):
+            # Before Linux 5.13, only a locked MTU applies to forwarded packets.
+            mtu, inbound_mtu = f" mtu lock {limit}", f" mtu lock {limit - INBOUND_BYTES}"
+            probe = probe_address(wanted.range, peer.number)  # it must notice a repair
+            yield (names.marks, probe), f"{probe} {next_hop} {source}"
+        yield (names.marks, to), f"{to} {next_hop} {source}{mtu}"
         return_route = (
             f"default via {peer_gateway} dev {names.inbound} onlink proto {ROUTE_PROTOCOL}"
         )
-        yield (names.mark(peer.number), "default"), return_route
+        yield (names.mark(peer.number), "default"), return_route + inbound_mtu
 
 
 def _rules(wanted: NodeNetwork, names: Names) -> Iterator[str]:

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -33,6 +33,7 @@ RECORD_FILE = "network.json"
 OWNER_LENGTH_MAX = 200  # an interface alias holds at most 255 bytes
 PROBE_ID = TaskId("probe")  # the path probe is assigned a MAC address in the same way as a task
 REQUIRED_PROGRAMS = ("ip", "bridge", "nft")
+NO_CONNTRACK = "idle connections to a dead host are not reset: install conntrack"
 
 
 class Made(msgspec.Struct, frozen=True):
@@ -47,6 +48,7 @@ class Made(msgspec.Struct, frozen=True):
     # Tasks that release 0.3.0 found without a secret MAC address (see agent.offline.old_data). After
     # a downgrade, it would assume that of every task if this key were missing.
     unbound: tuple[TaskId, ...] = ()
+    limits: dict[int, int] = {}  # see PathLimits
 
 
 class LinuxNetwork:
@@ -116,6 +118,22 @@ class LinuxNetwork:
             except Unavailable as error:
                 log.warning("clients_kept endpoints=%d error=%s", len(removed), error)
 
+    def path_limits(self) -> Mapping[int, int]:
+        return self._read_record().limits
+
+    async def limit_paths(self, limits: Mapping[int, int]) -> None:
+        await asyncio.to_thread(self._limit_paths, dict(limits))
+
+    def _limit_paths(self, limits: dict[int, int]) -> None:
+        with self._lock:
+            if self._applied is None or self._names is None:
+                raise Unavailable("the network is not set up")
+            wanted = _mark_unreachable_peers(_resolved(self._applied), self._has_tunnel)
+            commands = links.connect(wanted, self._names, _read_host_state(self._names), limits)
+            run("ip", "-batch", "-", text=commands)
+            record = msgspec.structs.replace(self._read_record(), limits=limits)
+            self._disk.replace(RECORD_FILE, msgspec.json.encode(record))
+
     async def take_down(self) -> None:
         self._resets.stop()
         await asyncio.to_thread(self._take_down)
@@ -154,6 +172,8 @@ class LinuxNetwork:
             raise
         except Unavailable as error:
             return Mesh(kind=MeshKind.ENGINE, reason=str(error))
+        if public and find("conntrack") is None:
+            reason = "; ".join(filter(None, (reason, NO_CONNTRACK)))
         # Tasks get addresses even without WireGuard, since neither a single-host cluster nor the
         # plain transport needs WireGuard.
         shown = MeshKind.KERNEL if kind is MeshKind.NONE else kind
@@ -266,7 +286,8 @@ class LinuxNetwork:
             tunnel.configure(names.tunnel, text)
             record = msgspec.structs.replace(record, endpoints=wg.endpoints(wanted))
             self._disk.replace(RECORD_FILE, msgspec.json.encode(record))
-        run("ip", "-batch", "-", text=links.connect(wanted, names, _read_host_state(names)))
+        commands = links.connect(wanted, names, _read_host_state(names), record.limits)
+        run("ip", "-batch", "-", text=commands)
         run("bridge", "-batch", "-", text=links.forwarding(wanted, names))
         host.set_up(names)
         # The probe uses the subnet's lowest address, which Linux before 5.14 treats as a broadcast

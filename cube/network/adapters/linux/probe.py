@@ -11,7 +11,7 @@ import contextlib
 import ctypes
 import os
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from cube.model.errors import Unavailable
@@ -29,7 +29,10 @@ QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"
 # Firewalls let established flows through, so each round uses a different source port. The kernel
 # forgets a UDP flow after 30 s, and each socket is reused only after that.
 SENDERS = 12
-PACKET_BYTES_MAX = 512
+PACKET_BYTES_MAX = 512  # the rest of a probe is padding
+HEADER_BYTES = 28  # IP and UDP
+# Socket option and value that forbid fragments, and ignore what ICMP says about the path (ip(7)).
+IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3
 _CLONE_NEWNET = 0x40000000
 
 
@@ -43,29 +46,33 @@ class LinuxProbe:
         self._sockets: list[socket.socket] = []
         self._turn = 0
         self._place = ("", 0)  # network range and node number
-        self._answered: set[int] = set()
+        self._answered: dict[int, int] = {}
 
-    async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
+    async def send(self, network: NodeNetwork, sizes: Mapping[int, Sequence[int]]) -> None:
         if not self._sockets or self._place != (network.range, network.number):
             self.close()
             self._sockets = await asyncio.to_thread(self._attach, network)
             self._place = (network.range, network.number)
             for endpoint in self._sockets:
                 asyncio.get_running_loop().add_reader(endpoint, self._receive, endpoint)
-        self._answered = set()
+        self._answered = {}
         self._turn = self._turn % SENDERS + 1
         sender = self._sockets[self._turn]
         try:
-            for number in numbers:
+            for number, wanted in sizes.items():
                 if number == network.number:
                     sender.sendto(QUERY, (gateway(network.range, number), NAMES_PORT))
-                else:
-                    sender.sendto(PING, (probe_address(network.range, number), PORT))
+                    continue
+                for size in wanted:
+                    ping = (PING + size.to_bytes(2)).ljust(size - HEADER_BYTES) if size else PING
+                    sender.sendto(ping, (probe_address(network.range, number), PORT))
+        except BlockingIOError:
+            return  # the buffer is full, so the remaining probes count as lost
         except OSError as error:  # deleting the parent interface also deleted the probe's interface
             self.close()
             raise Unavailable(f"cannot send a probe: {error.strerror}") from error
 
-    def answered(self) -> set[int]:
+    def answered(self) -> Mapping[int, int]:
         return self._answered
 
     async def suspected_firewall(self) -> Firewall:
@@ -84,12 +91,14 @@ class LinuxProbe:
             octets = socket.inet_aton(sender[0])
             number = (octets[1] & 1) << 8 | octets[2]
             if sender == (gateway(range_, own), NAMES_PORT):
-                self._answered.add(own)
+                self._answered[own] = 0
             elif sender[0] == probe_address(range_, number):
-                if data == PING:
-                    endpoint.sendto(PONG, sender)
+                size = data[len(PING) :][:2]
+                if data.startswith(PING):
+                    endpoint.sendto(PONG + size, sender)
                 else:
-                    self._answered.add(number)
+                    known = self._answered.get(number, 0)
+                    self._answered[number] = max(known, int.from_bytes(size))
 
     def _attach(self, network: NodeNetwork) -> list[socket.socket]:
         try:
@@ -126,5 +135,7 @@ def _sockets_in_new_namespace() -> tuple[list[socket.socket], int]:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     endpoints = [socket.socket(socket.AF_INET, kind) for _ in range(1 + SENDERS)]
+    for endpoint in endpoints:
+        endpoint.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_PROBE)
     endpoints[0].bind(("", PORT))
     return endpoints, os.open("/proc/thread-self/ns/net", os.O_RDONLY)
