@@ -52,7 +52,7 @@ def narrowed(lab: Lab, source: int, target: int, *, has_icmp: bool) -> Iterator[
 
 def mtus(lab: Lab, number: int) -> list[list[int]] | None:
     report = lab.nodes[number].do("report")
-    return report and report["mtus"]
+    return None if report is None else list(report["mtus"])
 
 
 @pytest.mark.parametrize("transport", list(Transport))
