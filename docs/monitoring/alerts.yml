@@ -41,32 +41,16 @@ groups:
           summary: the agent on {{ or $labels.node $labels.instance }} runs, but is not ready
           command: cube --addr {{ $labels.instance }} status
 
-      - alert: CubeTasksNotRunning
+      # Every problem in `cube status` that has no rule of its own. Its code may change while it lasts.
+      - alert: CubeProblem
         expr: >-
-          max by (cluster, job) (cube_job_wanted_tasks)
-          - max by (cluster, job) (cube_job_healthy_tasks) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value }} of the tasks of {{ $labels.job }} not running or not healthy"
-          command: cube why {{ $labels.job }}
-
-      # Crashing tasks look healthy between failures, so count their restarts.
-      - alert: CubeTasksFailing
-        expr: >-
-          sum by (cluster, job) (increase(cube_task_restarts_total{reason=~"failed|unhealthy"}[30m])) > 5
+          max by (cluster, subject)
+          (cube_problems{code!~"node_.*|backup_.*|standby_behind|failed_over|awaits_promotion"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "tasks of {{ $labels.job }} are failing: {{ $value | printf \"%.0f\" }} restarts in 30m"
-          command: cube why {{ $labels.job }}
-
-      - alert: CubeOutOfMemory
-        expr: sum by (cluster, job) (increase(cube_task_oom_kills_total[1h])) > 2
-        labels: {severity: warning}
-        annotations:
-          summary: tasks of {{ $labels.job }} out of memory
-          command: cube why {{ $labels.job }}
+          summary: "{{ $labels.subject }} needs attention"
+          command: cube why
 
       - alert: CubeDiskFull
         expr: >-

@@ -193,6 +193,6 @@ def selectors(expression: str) -> list[str]:
 
     The alert itself has no data while the cluster is healthy.
     """
-    absent_prefixes = ("cube_site_", "cube_task_restarts_", "cube_task_oom_", "cube_volume_")
+    absent_prefixes = ("cube_site_", "cube_problems", "cube_volume_")
     found = re.findall(r"\bcube_\w+(?:\{[^}]*\})?", expression)
     return [selector for selector in found if not selector.startswith(absent_prefixes)]

@@ -47,7 +47,7 @@ DELAYS_MS = {
 OUTAGE_DELAY_MS = 40_000
 OUTAGE_DELAYS_MS = {FindingCode.TASKS_UNHEALTHY: 20_000, FindingCode.WARNING: 20_000}
 CLEAR_MS = 10_000  # how long a problem must be absent before it is over
-CLEAR_FACTOR = 6  # applied for each earlier announcement within FLAP_WINDOW_MS
+CLEAR_FACTOR = 6  # applied for each earlier all-clear within FLAP_WINDOW_MS
 CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
 # After this many notices within BURST_MS, only outages and URGENT_CODES are announced at once.
@@ -61,12 +61,12 @@ JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
 
 def clear_after_ms(problem: str, notices: Sequence[Notice], now_ms: int) -> int:
     """Return how long the problem must be absent before it is over."""
-    announced = sum(
-        any(finding.problem == problem for finding in notice.opened)
+    ended = sum(
+        any(finding.problem == problem for finding in notice.closed)
         for notice in notices
         if 0 <= now_ms - notice.at_ms < FLAP_WINDOW_MS
     )
-    return int(min(CLEAR_MS * CLEAR_FACTOR ** max(0, announced - 1), CLEAR_MS_MAX))
+    return int(min(CLEAR_MS * CLEAR_FACTOR**ended, CLEAR_MS_MAX))
 
 
 class Damper:

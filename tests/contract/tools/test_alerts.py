@@ -36,6 +36,10 @@ def steady(value: float) -> str:
     return f"{value:g}x{MINUTES}"
 
 
+def problem(code: str, leader: str = "n1") -> str:
+    return of_leader("cube_problems", leader, code=code, subject="shop")
+
+
 def leader_series(leader: str) -> Series:
     """Return the leader's metrics for a healthy cluster.
 
@@ -43,8 +47,6 @@ def leader_series(leader: str) -> Series:
     """
     return {
         of_leader("cube_node_up", leader, node="n2"): steady(1),
-        of_leader("cube_job_wanted_tasks", leader, job="shop"): steady(3),
-        of_leader("cube_job_healthy_tasks", leader, job="shop"): steady(3),
         of_leader("cube_backup_timestamp_seconds", leader): steady(0),
         of_leader("cube_volume_backup_status", leader, **DB, status="ok"): steady(1),
         of_leader("cube_volume_standby_status", leader, **DB, status="ok"): steady(1),
@@ -68,8 +70,6 @@ def node_series(node: str) -> Series:
         of_node("cube_raft_leader_changes_total", node): steady(1),
         of_node("cube_node_certificate_expiry_timestamp_seconds", node): steady(80 * DAY_S),
         of_node("cube_ca_certificate_expiry_timestamp_seconds", node): steady(3_000 * DAY_S),
-        of_node("cube_task_restarts_total", node, job="shop", reason="failed"): steady(3),
-        of_node("cube_task_oom_kills_total", node, job="shop"): steady(3),
         of_node("cube_raft_commit_seconds_bucket", node, le="0.01"): f"0+60x{MINUTES}",
         of_node("cube_raft_commit_seconds_bucket", node, le="1"): f"0+60x{MINUTES}",
         of_node("cube_raft_commit_seconds_bucket", node, le="+Inf"): f"0+60x{MINUTES}",
@@ -98,7 +98,6 @@ class Case(NamedTuple):
 
 PROD = {"cluster": "prod"}
 ON_N1 = {**PROD, "node": "n1", "instance": "n1:7700"}
-SHOP = {**PROD, "job": "shop"}
 GROWS = f"0+1x{MINUTES}"
 CASES = {
     "CubeNoAgents": Case(
@@ -122,17 +121,9 @@ CASES = {
         {**PROD, "node": "n2", "instance": "n2:7700"},
         "the agent on n2 runs, but is not ready", "cube --addr n2:7700 status",
     ),
-    "CubeTasksNotRunning": Case(
-        {of_leader("cube_job_healthy_tasks", job="shop"): steady(1)}, "16m", SHOP,
-        "2 of the tasks of shop not running or not healthy", "cube why shop",
-    ),
-    "CubeTasksFailing": Case(
-        {of_node("cube_task_restarts_total", job="shop", reason="failed"): GROWS}, "40m", SHOP,
-        "tasks of shop are failing: 30 restarts in 30m", "cube why shop",
-    ),
-    "CubeOutOfMemory": Case(
-        {of_node("cube_task_oom_kills_total", job="shop"): GROWS}, "10m", SHOP,
-        "tasks of shop out of memory", "cube why shop",
+    "CubeProblem": Case(
+        {problem("tasks_down"): "1x3 stale", problem("tasks_failing"): f"_x3 {steady(1)}"}, "6m",
+        {**PROD, "subject": "shop"}, "shop needs attention", "cube why",
     ),
     "CubeDiskFull": Case(
         {of_node("cube_node_disk_bytes", kind="used"): steady(95)}, "16m", ON_N1,
@@ -209,7 +200,7 @@ def failover() -> Series:
             found[of_node(name, node)] = f"1x10 0 1x{MINUTES}"
         found[of_node("cube_raft_leader_changes_total", node)] = f"1x10 2x{MINUTES}"
     found[of_leader("cube_node_up", "n2", node="n1")] = f"_x11 0x4 1x{MINUTES}"
-    found[of_leader("cube_job_healthy_tasks", "n2", job="shop")] = f"_x11 2x2 3x{MINUTES}"
+    found[problem("tasks_down", "n2")] = "_x11 1x2 stale"
     return found
 
 
@@ -224,7 +215,8 @@ def scenarios() -> Iterator[dict[str, Any]]:
     severity = {rule["alert"]: rule["labels"]["severity"] for rule in RULES}
     for title, case in CASES.items():
         name = title.partition(" ")[0]
-        assert set(case.changes) <= set(HEALTHY), f"{name} changes what there is not"
+        known = {*HEALTHY, problem("tasks_down"), problem("tasks_failing")}
+        assert set(case.changes) <= known, f"{name} changes what there is not"
         expected = {
             "exp_labels": {**case.labels, "severity": severity[name]},
             "exp_annotations": {"summary": case.summary, "command": case.command},

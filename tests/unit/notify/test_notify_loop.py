@@ -8,7 +8,7 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
 from cube.model.outcome import Done
@@ -23,20 +23,21 @@ from tests.support.builders import job_spec
 REFUSED = SendFailure(SendError.REJECTED, 500)
 
 
-def find(state: ClusterState, now_ms: int) -> list[Finding]:
-    return findings(state, now_ms, {}, SlotsOfJobs(), lambda s, job: explain(s, now_ms, job))
-
-
 class Rig:
     """Three nodes that run the loop in virtual time. The rig is also their clock."""
 
     def __init__(self, *targets: str) -> None:
         self.world = Cluster("n1", "n2", "n3")
         self.sender = FakeSender()
+        self.warnings: dict[Topic, list[str]] = {}
         self.views = [FakeCluster(self.world, name) for name in ("n1", "n2", "n3")]
-        self.loops = [NotifyLoop(view, find, self.sender, self) for view in self.views]
+        self.loops = [NotifyLoop(view, self.find, self.sender, self) for view in self.views]
         for name in targets:
             self.add(name)
+
+    def find(self, state: ClusterState, now_ms: int) -> list[Finding]:
+        slots = SlotsOfJobs()
+        return findings(state, now_ms, self.warnings, slots, lambda s, job: explain(s, now_ms, job))
 
     def add(self, name: str) -> None:
         url = c.OwnSecret(f"notify/{name}", bytes(60), 10, bytes(32))

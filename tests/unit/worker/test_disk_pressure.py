@@ -62,6 +62,18 @@ def test_disk_pressure_does_not_change_the_status_of_drivers_that_are_down_or_un
     assert watch.mark_low_disk(process) is process
 
 
+def test_driver_is_unhealthy_while_its_disk_has_bytes_but_few_inodes() -> None:
+    inodes: dict[str, tuple[int, int]] = {}
+    watch = DiskPressure("/data", GIB, lambda _: 9 * GIB, inodes.get)
+    info = DriverInfo("docker", True, "", {ROOT_FACT: "/engine"})
+    steps = [(3_000, 6_000), (299, 6_000), (310, 6_000), (400, 6_000), (50_000, 9_000_000)]
+    reasons = []
+    for inodes["/engine"] in steps:
+        reasons.append(watch.mark_low_disk(info).reason)
+    short = "the disk of /engine is running out of inodes (df -i)"
+    assert reasons == ["", short, short, "", ""]
+
+
 def test_why_command_names_the_disk_that_is_full() -> None:
     watch = DiskPressure("/data", GIB, lambda _: 0)
     drivers = {"process": watch.mark_low_disk(DriverInfo("process", True))}

@@ -1,0 +1,257 @@
+"""Tests that `cube status`, `cube why`, the API and the metrics report the same problems."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import immutables
+import pytest
+from msgspec.structs import replace
+
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.explain import Explanation
+from cube.model.findings import FindingCode, Topic
+from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, RestartPolicy, UpdatePolicy
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.resources import Resources
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.scheduler.why.explain import explain
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
+from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.fakes.served import Served, served
+from tests.support.builders import Machine, facts, group, job
+from tests.support.command_line import cube
+from tests.support.volume_operations import start
+from tests.unit.api.test_metrics import sample_key, scrape
+from tests.unit.cli.test_cli_failover import copy_to_n1, fail_over, mark, shop
+from tests.unit.notify.test_outages import CHECKED
+
+
+class Explaining(FakeCluster):
+    def explain(self, state: ClusterState, job: str) -> list[Explanation]:
+        return explain(state, state.now_ms, job)
+
+    def warnings_by_topic(self) -> dict[Topic, tuple[str, ...]]:
+        return {**super().warnings_by_topic(), Topic.VOLUME_BACKUPS: ()}
+
+
+def healthy(**changes: Any) -> Cluster:
+    """Return a cluster whose only task runs on n2."""
+    world = Cluster("n2")
+    world.submit(web(1, **changes))
+    world.roll()
+    world.do(c.RegisterNode(facts("n1")))
+    return world
+
+
+def reported(state: str, attempt: int = 0, **changes: Any) -> Cluster:
+    world = healthy(**CHECKED)
+    world.report(world.live("web")[0], state, attempt, **changes)
+    return world
+
+
+def marked(status: NodeStatus) -> Cluster:
+    world = healthy()
+    world.down("n2", status)
+    return world
+
+
+def with_driver(**attributes: str) -> Cluster:
+    world = healthy()
+    known = world.state.nodes[world.node("n2")].facts
+    broken = DriverInfo("process", healthy=False, reason="it broke", attributes=attributes)
+    world.do(c.RegisterNode(replace(known, drivers={"process": broken})))
+    return world
+
+
+def updated(count: int = 1, **changes: Any) -> Cluster:
+    world = healthy()
+    world.submit(web(count, **changes))
+    world.roll(0)
+    return world
+
+
+def failed_batch() -> Cluster:
+    world = Cluster("n1")
+    never = RestartPolicy(RestartCondition.NEVER)
+    world.submit(job("web", one(command=("broken",), restart=never), type=JobType.BATCH))
+    world.roll()
+    return world
+
+
+def waiting() -> Cluster:
+    world = Cluster("n1")
+    world.submit(web(1, depends_on=("other/db",)))
+    world.roll()
+    world.now_ms += HOUR_MS
+    return world
+
+
+def cron(minutes: int, overlap: Overlap = Overlap.FORBID, *, fails: bool = False) -> Crontab:
+    world = Crontab("n1")
+    world.submit(nightly(overlap=overlap, restart=RestartPolicy(RestartCondition.NEVER)))
+    for _ in range(minutes):
+        world.after(MINUTE_MS)
+        world.settle()
+    if fails:
+        world.finish(1, exit_code=1)
+    return world
+
+
+def failed_certificate() -> Cluster:
+    world = healthy(ingress=("a.org",))
+    failed = SiteCertificate(name="a.org", stage=CertificateStage.FAILED, message="no", failures=1)
+    world.state = replace(world.state, certificates=immutables.Map({"a.org": failed}))
+    return world
+
+
+def with_standby(then: Callable[[Machine], object]) -> Machine:
+    world = shop()
+    copy_to_n1(world)
+    then(world)
+    return world
+
+
+def without_backup(failure: VolumeFailure | None = None) -> Machine:
+    world = shop(standby_ms=0)
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    if failure is not None:
+        start(world, "backup", "n2", "n2")
+        world.do(AdvanceVolumeOperation("first1", OperationStep.FAILED, failure=failure))
+    world.now_ms += 2 * HOUR_MS
+    return world
+
+
+CODE = FindingCode
+# a state with the problem, the job that it concerns, and the start of its line
+CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
+    CODE.NO_QUORUM: (healthy, "web", "no quorum, as seen from n1"),
+    CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: down with it: web"),
+    CODE.NODE_SILENT: (lambda: marked(NodeStatus.SUSPECT), "web", "n2 is not responding"),
+    CODE.FAILOVER_POSSIBLE: (
+        lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node of volume data is gone",
+    ),
+    CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
+    CODE.ENGINE_DOWN: (with_driver, "web", "n2 cannot run tasks: it broke; this affects web"),
+    CODE.DISK_FULL: (lambda: with_driver(disk="short"), "web", "the disk of n2 is nearly full"),
+    CODE.TASKS_DOWN: (
+        lambda: reported("starting", 2), "web", "web.g.0 is not serving: starting on n2",
+    ),
+    CODE.TASKS_FAILING: (
+        lambda: reported("pending", 2, reason="exited"), "web", "web.g.0 keeps failing",
+    ),
+    CODE.JOB_FAILED: (failed_batch, "web", "web failed"),
+    CODE.ROLLOUT_FAILED: (lambda: updated(command=("broken",)), "web", "web v2 failed"),
+    CODE.RUN_FAILED: (lambda: cron(1, fails=True), "nightly", "run 1 of nightly failed"),
+    CODE.RUN_STUCK: (
+        lambda: cron(3), "nightly",
+        "run 1 of nightly has not finished: it has been running for 2m, and later runs are skipped",
+    ),
+    CODE.TASKS_UNPLACED: (
+        lambda: updated(resources=Resources(100, 1 << 50, 0)), "web", "web.g.0 cannot be placed",
+    ),
+    CODE.TASKS_UNHEALTHY: (
+        lambda: reported("running", health=Health.UNHEALTHY), "web", "web.g.0 is unhealthy",
+    ),
+    CODE.TASKS_WAITING: (waiting, "web", "web.g.0 is waiting to start"),
+    CODE.OUT_OF_MEMORY: (
+        lambda: reported("running", oom_kills=3), "web", "web.g.0 ran out of memory: 3 processes",
+    ),
+    CODE.STANDBY_BEHIND: (shop, "shop", "the standby of volume data has a problem"),
+    CODE.BACKUP_FAILED: (
+        lambda: without_backup(VolumeFailure(FailureCode.TRANSFER)), "shop",
+        "the backup of volume data failed",
+    ),
+    CODE.BACKUP_LATE: (without_backup, "shop", "the backup of volume data is late"),
+    CODE.CERTIFICATE: (failed_certificate, "web", "no new certificate for a.org"),
+    CODE.WARNING: (healthy, "", "it broke; mend it"),
+    CODE.AWAITS_PROMOTION: (
+        lambda: updated(2, command=("new",), update=UpdatePolicy(min_healthy_ms=0, canaries=1)),
+        "web", "web v2 awaits promotion",
+    ),
+}  # fmt: skip
+
+
+async def lines(api: Served, words: str) -> list[str]:
+    done = await cube(api, words)
+    assert done.code == 0, done.err
+    return [line[2:] for line in done.out.splitlines() if line.startswith("! ")]
+
+
+@pytest.mark.parametrize("code", FindingCode)
+async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> None:
+    make, job_name, text = CASES[code]
+    async with served(make(), cluster_type=Explaining) as api:
+        api.cluster.leader = None if code is CODE.NO_QUORUM else "n1"
+        api.cluster.warning_messages = (text,) if code is CODE.WARNING else ()
+        for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:
+            assert any(line.startswith(text) for line in await lines(api, words)), words
+        listed: Any = await api.get("/v1/attention")
+        assert len(await lines(api, "status")) == len(listed["items"])
+        for words in ("status", f"status {job_name}"):
+            items = json.loads((await cube(api, f"{words} -o json")).out)["attention"]["items"]
+            [subject] = [item["subject"] for item in items if item["code"] == code]
+        metric = sample_key("cube_problems", code=code.value, subject=subject)
+        assert (metric in await scrape(api)) == (code is not CODE.NO_QUORUM)
+
+
+async def test_healthy_cluster_that_is_starting_a_job_has_no_problems() -> None:
+    world = healthy()
+    world.submit(job("blog"))
+    world.plan()
+    async with served(world, cluster_type=Explaining) as api:
+        assert await lines(api, "status") == []
+        assert (await cube(api, "why")).out == "nothing needs attention\n"
+
+
+@pytest.mark.parametrize("overlap", Overlap)
+async def test_cron_job_whose_runs_never_end_is_reported(overlap: Overlap) -> None:
+    for minutes, count in ((2, 0), (4, 1)):
+        async with served(cron(minutes, overlap)) as api:
+            assert len(await lines(api, "status")) == count
+
+
+async def test_job_with_a_service_that_has_exited_is_not_called_running() -> None:
+    world = Cluster("n1")
+    db = group(ports={"sql": PortSpec()}, restart=RestartPolicy(RestartCondition.NEVER))
+    world.submit(job("shop", {"web": group(), "db": db}))
+    world.roll()
+    world.report(world.live("shop", "db")[0], "completed", exit_code=0, released=True)
+    async with served(world) as api:
+        out = (await cube(api, "status")).out
+    assert "degraded" in out
+    assert "! shop.db.0 is not serving: it exited with code 0" in out
+
+
+@pytest.mark.parametrize("node", ["n2", "n1"], ids=["own task", "task on a dead node"])
+async def test_node_without_a_quorum_corrects_what_it_knows(node: str) -> None:
+    world = healthy()
+    other, task = {"n1": "n2", "n2": "n1"}[node], world.live("web")[0]
+    async with served(world, node) as api:
+        api.cluster.leader, api.cluster.silent = None, {world.node(other)}
+        if node == "n2":
+            api.cluster.reports = (
+                c.TaskReport(task.id, 1, TaskState.FAILED, reason="partitioned"),
+            )
+        before = world.state
+        status = (await cube(api, "status")).out
+        assert "1/2 nodes ready" in status and "may be out of date" in status
+        assert "! web.g.0 is not serving" in status and "0/1" in status
+        assert ("failed" if node == "n2" else "lost") in (await cube(api, "ps")).out
+        assert "down" in (await cube(api, "node ls")).out
+        assert "is running" not in (await cube(api, "why web")).out
+        assert world.state is before
+        api.cluster.leader = "n1"
+        assert "1/1" in (await cube(api, "status")).out
