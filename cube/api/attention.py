@@ -27,7 +27,7 @@ from cube.model.diagnostics.volume_standbys import describe_loss, watched_sets
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.ids import NodeId
-from cube.model.job import JobType, Overlap
+from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.resources import DISK_FACT, DISK_SHORT
@@ -165,7 +165,7 @@ def _is_short(info: DriverInfo) -> bool:
 
 
 def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
-    """Return the node's drivers that have been used and do not work, by name.
+    """Return the node's drivers that have worked and no longer do, by name.
 
     A host without Docker has an unhealthy driver too, and so has one that is being taken apart.
     """
@@ -173,6 +173,7 @@ def _dead_drivers(state: ClusterState, node: Node) -> dict[str, DriverInfo]:
     tasks = state.tasks_of_node(node.id) if dead else ()
     is_in_use = node.eligible and node.drain_deadline_ms is None
     used = {task.driver for task in tasks if is_in_use or not task.released}
+    used |= {DriverName.DOCKER} if node.engine_down_at_ms and is_in_use else set()
     return {name: dead[name] for name in sorted(used & dead.keys())}
 
 
@@ -192,7 +193,8 @@ def _of_nodes(
             jobs = jobs | {task.job for task in tasks if task.live and task.driver in dead}
             names = listed(sorted(jobs), NAMED_JOBS_MAX)
             why = "; ".join(info.reason for info in dead.values())
-            yield Finding(FindingCode.ENGINE_DOWN, node.name, names, 0, why, is_absent)
+            found = Finding(FindingCode.ENGINE_DOWN, node.name, names, detail=why)
+            yield replace(found, is_implied=is_absent, since_ms=node.engine_down_at_ms)
         short = (info.reason for _, info in sorted(node.facts.drivers.items()) if _is_short(info))
         if why := next(short, node.facts.images_full):
             yield Finding(FindingCode.DISK_FULL, node.name, detail=why, is_implied=is_absent)

@@ -21,6 +21,18 @@ command = ["sleep", "1000"]
 count = 3
 placement.max_per_node = 1
 """
+LEASED = b"""
+name = "leased"
+type = "service"
+[groups.db]
+driver = "process"
+command = ["sleep", "1000"]
+count = 2
+placement.max_per_node = 1
+on_partition = "stop"
+lost_after = "10s"
+update.min_healthy = "0s"
+"""
 
 
 def test_dead_leader_and_lost_quorum_are_each_reported_once(cluster: TestCluster) -> None:
@@ -62,3 +74,35 @@ def test_dead_leader_and_lost_quorum_are_each_reported_once(cluster: TestCluster
         assert hook.titles == mail.titles == expected
     for path in cluster.directory.rglob("*"):
         assert not path.is_file() or TOKEN.encode() not in path.read_bytes(), path
+
+
+def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
+    cluster: TestCluster,
+) -> None:
+    cluster.form(2)
+    voter, survivor = cluster.leader(), cluster.follower()
+    with webhook() as hook:
+        cluster.cube("notify", "add", "hook", f"json://127.0.0.1:{hook.port}/hook")
+        cluster.run("-", stdin=LEASED, at=survivor)
+        assert "\n! " not in cluster.cube("status", at=survivor).stdout
+
+        voter.kill()
+        lost = f"no quorum, as seen from {survivor.name}"
+        cluster.wait_for(lost, lambda: lost in hook.titles)
+        assert f"not responding: {voter.name};" in hook.messages[0][1]
+        assert "tasks of leased stop" in hook.messages[0][1]
+        wanted = {voter.name: "lost", survivor.name: "failed"}
+        cluster.wait_for(
+            "the survivor shows both tasks as ended",
+            lambda: (
+                wanted.items()
+                <= {(one["node_name"], one["state"]) for one in cluster.tasks("leased", survivor)}
+            ),
+        )
+        status = cluster.cube("status", at=survivor).stdout
+        assert "1/2 nodes ready" in status
+        assert "! 2 tasks of leased are not serving" in status
+
+        cluster.start(voter)
+        cluster.wait_for("the all-clear", lambda: f"resolved: {lost}" in "\n".join(hook.titles))
+        print(status, hook.messages)

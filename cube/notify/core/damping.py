@@ -52,8 +52,13 @@ CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
 # After this many notices within BURST_MS, only outages and URGENT_CODES are announced at once.
 BURST_NOTICES, BURST_MS = 10, 600_000
-NODE_CODES = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT, FindingCode.ENGINE_DOWN)
-URGENT_CODES = (*NODE_CODES, FindingCode.FAILOVER_POSSIBLE, FindingCode.FAILED_OVER)
+URGENT_CODES = (
+    FindingCode.NODE_DOWN,
+    FindingCode.NODE_SILENT,
+    FindingCode.ENGINE_DOWN,
+    FindingCode.FAILOVER_POSSIBLE,
+    FindingCode.FAILED_OVER,
+)
 # The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
 # deployer could silence every other message by submitting jobs that fail.
 JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
@@ -79,6 +84,8 @@ class Damper:
     def __init__(self) -> None:
         self._present_since_ms: dict[str, int] = {}
         self._absent_since_ms: dict[str, int] = {}
+        # These problems have had a node to blame, so they get their whole delay once it is back.
+        self._once_implied: set[str] = set()
 
     def step(
         self,
@@ -110,13 +117,16 @@ class Damper:
         present = self._present_since_ms = {
             one.problem: self._present_since_ms.get(one.problem, monotonic_ms) for one in news
         }
-        due = [
-            one
-            for one in news
-            if not one.is_implied
-            and max(monotonic_ms - present[one.problem], now_ms - (one.since_ms or now_ms))
-            >= _delay_ms(one)
-        ]
+        self._once_implied &= problems
+        self._once_implied |= {one.problem for one in found if one.is_implied}
+
+        def age_ms(one: Finding) -> int:
+            is_dated = one.since_ms and one.problem not in self._once_implied
+            return max(
+                monotonic_ms - present[one.problem], now_ms - one.since_ms if is_dated else 0
+            )
+
+        due = [one for one in news if not one.is_implied and age_ms(one) >= _delay_ms(one)]
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
         opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
@@ -135,7 +145,7 @@ def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Findin
     sizes: dict[str, int] = {}
     for one in announced:
         sizes[one.problem] = max(sizes.get(one.problem, 0), one.number)
-    has_node = any(one.code in NODE_CODES for one in announced)
+    has_node = any(one.problem.partition("/")[0] in ("node", "engine_down") for one in announced)
     news: dict[str, Finding] = {}
     for one in found:
         if one.is_expected or one.code not in DELAYS_MS or (one.is_implied and has_node):

@@ -112,6 +112,9 @@ class Node(LogNode):
     def members(self) -> tuple[MemberView, ...]:
         return ()
 
+    def own_reports(self) -> tuple[()]:
+        return ()
+
     def leader_http(self) -> str | None:
         leader = self.log.status().leader
         nodes = self.feed.state.nodes.values()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -12,11 +13,13 @@ from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.job import (
     CheckSpec,
     CheckType,
+    DriverName,
     JobType,
     PortSpec,
     RestartCondition,
     RestartPolicy,
 )
+from cube.model.launch import DriverInfo
 from cube.model.levels import usable
 from cube.model.lifecycle import Health, NodeStatus
 from cube.model.restarts import AnnounceRestart
@@ -26,7 +29,9 @@ from tests.support.builders import group, job
 from tests.support.volume_operations import volumes
 from tests.unit.notify.test_notify_loop import Rig
 
-CHECKED = {"checks": (CheckSpec(name="up", type=CheckType.EXEC, command=("true",)),)}
+CHECKED: dict[str, Any] = {
+    "checks": (CheckSpec(name="up", type=CheckType.EXEC, command=("true",)),)
+}
 Fault = Callable[[Cluster, Task], object]
 
 
@@ -206,6 +211,41 @@ async def test_job_is_named_with_its_node_and_then_by_itself_if_it_stays_down(
     await schedule(rig, 50)
     assert rig.titles()[1] == f"resolved: {home} is down"
     assert [title.split()[0] for title in rig.titles()[2:]] == ["web.g.0"]
+
+
+def set_engine(world: Cluster, name: str, *, works: bool) -> None:
+    known = world.state.nodes[world.node(name)].facts
+    info = DriverInfo("docker", works, "" if works else "no engine")
+    world.do(c.RegisterNode(replace(known, drivers={**known.drivers, "docker": info})))
+
+
+async def test_dead_engine_is_announced_even_on_an_idle_node_but_a_quick_restart_is_not() -> None:
+    rig = Rig("ops")
+    set_engine(rig.world, "n3", works=False)  # this host has no Docker
+    for works, seconds in ((True, 60), (False, 16), (True, 60), (False, 24), (True, 14)):
+        set_engine(rig.world, "n2", works=works)
+        await rig.wait(seconds)
+    assert rig.titles() == ["n2 cannot run tasks", "resolved: n2 cannot run tasks"]
+
+
+@pytest.mark.parametrize("level", [4, 5])
+async def test_task_has_time_to_start_once_its_engine_is_back(level: int) -> None:
+    rig = Rig("ops")
+    world = rig.world
+    world.state = replace(world.state, level=level)
+    for name in world.state.node_names:
+        set_engine(world, name, works=True)
+    world.submit(web(1, driver=DriverName.DOCKER, image="db"))
+    world.roll()
+    [home] = world.where("web").values()
+    set_engine(world, home, works=False)
+    FAULTS["pending"](world, world.live("web")[0])
+    await rig.wait(100)
+    set_engine(world, home, works=True)
+    await rig.wait(20)
+    assert rig.titles() == [f"{home} cannot run tasks", f"resolved: {home} cannot run tasks"]
+    await rig.wait(24)
+    assert rig.titles()[2:] == ["web.g.0 is not serving"]
 
 
 async def test_node_that_keeps_coming_back_does_not_hide_an_outage() -> None:

@@ -200,10 +200,11 @@ async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> No
             assert any(line.startswith(text) for line in await lines(api, words)), words
         listed: Any = await api.get("/v1/attention")
         assert len(await lines(api, "status")) == len(listed["items"])
+        [item] = [item for item in listed["items"] if item["code"] == code]
         for words in ("status", f"status {job_name}"):
-            items = json.loads((await cube(api, f"{words} -o json")).out)["attention"]["items"]
-            [subject] = [item["subject"] for item in items if item["code"] == code]
-        metric = sample_key("cube_problems", code=code.value, subject=subject)
+            shown = json.loads((await cube(api, f"{words} -o json")).out)
+            assert item in shown["attention"]["items"]
+        metric = sample_key("cube_problems", code=code.value, subject=item["subject"])
         assert (metric in await scrape(api)) == (code is not CODE.NO_QUORUM)
 
 

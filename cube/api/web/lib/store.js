@@ -122,7 +122,10 @@ async function refresh() {
       batch(() => (show(), remember(found.events)));
       connection("live");
       if (found.all) loadPast().catch(() => {});
-      if (!status.value.quorum) await moveFrom(home.value); // another node may have a leader
+      if (!status.value.quorum) {
+        hints.all = true; // without a leader, tasks and nodes change without events
+        await moveFrom(home.value); // another node may have a leader
+      }
     }
   } catch (problem) {
     if (mine === visit) await onTrouble(problem);
