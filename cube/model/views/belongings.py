@@ -10,7 +10,8 @@ class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
 
     `key` identifies a secret, config or image in a purge request. `node` is empty unless the data
     is on a known node. `kept` explains why the caller's purge would keep the item, and is empty if
-    it would remove it. `note` says why the item may be worth keeping.
+    it would remove it. `note` says why the item may be worth keeping. `unreachable` means that it
+    stays only because its node is down, so that a purge is incomplete.
     """
 
     kind: str
@@ -19,6 +20,7 @@ class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     kept: str = ""
     note: str = ""
+    unreachable: bool = False
 
     @property
     def label(self) -> str:

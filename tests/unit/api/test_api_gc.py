@@ -118,7 +118,7 @@ async def test_node_gc_command_with_plan_flag_lists_the_items_to_remove_and_the_
         api.node_gc.found = WASTE
         code, out, err = await cube(api, "node", "gc", "--plan")
         lines = [line.split() for line in out.splitlines()]
-        assert code == 0
+        assert code == 1  # n2 could not be checked
         assert lines[0] == ["NODE", "WHAT", "NAME", "SIZE", "LAST", "USED", "WHY"]
         assert [line[:4] for line in lines[1:]] == [
             ["n1", "remove", "image", "r.test/app:1"],

@@ -164,6 +164,27 @@ async def test_purge_that_cannot_delete_a_volume_fails_and_can_be_repeated(api: 
     assert left(api) == {"shop_old"}
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_purge_fails_while_a_volume_is_on_a_node_that_is_down(
+    monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    world = World()
+    with_shop(world)
+
+    def lose_node(*_: object, **__: object) -> None:
+        world.do(c.SetNodeStatus(TERM, world.state.node_names["n1"], NodeStatus.DOWN))
+
+    if is_late:
+        monkeypatch.setattr(purge, "confirm", lose_node)
+    else:
+        lose_node()
+    async with served(world, "n2") as api:
+        for _ in range(2):
+            code, _out, err = await cube(api, "rm shop --purge --yes")
+            assert code == 1
+            assert "n1 is down" in err and "1 volume could not be deleted" in err
+
+
 def test_set_aside_copies_are_purged_and_a_volume_on_a_dead_node_stays() -> None:
     world = World()
     with_shop(world)
@@ -278,7 +299,7 @@ async def test_task_on_a_dead_node_is_not_reported_as_stopped(command: str) -> N
     world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
     async with served(world) as api:
         code, _, err = await cube(api, command)
-    assert code == 0
+    assert code == ("--purge" in command)
     assert "all tasks of blog have stopped" not in err
     assert "blog.web.0 on n2" in err
 

@@ -113,7 +113,7 @@ async def test_commands_warn_once_on_stderr_when_quorum_is_lost(
             "events",
         ):
             code, out, err = await cube(api, words)
-            assert code == 0, err
+            assert code == words.startswith("top"), err  # only top needs an answer from n2
             assert err.count("no quorum: 1 of 2 voters are not responding: n2") == 1, words
             # `cube status` also lists it as a problem
             assert ("no quorum" in out) == words.startswith("status"), words

@@ -72,7 +72,13 @@ def _view(call: Call, state: ClusterState, item: Belonging) -> BelongingView:
     )
     note = "the only copy of the writes that a failover gave up" if is_diverged else ""
     return BelongingView(
-        kind=item.kind.value, name=name, key=item.key, node=node, kept=kept, note=note
+        kind=item.kind.value,
+        name=name,
+        key=item.key,
+        node=node,
+        kept=kept,
+        note=note,
+        unreachable=item.kept is Kept.NODE_DOWN,
     )
 
 

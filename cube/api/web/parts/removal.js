@@ -47,6 +47,7 @@ async function purge({ name, version, items }) {
   const { kept } = await api.post(`/v1/jobs/${name}/purge`, { version, keys: doomed.filter((item) => item.kind !== "volume").map((item) => item.key) });
   go("jobs");
   const left = doomed.filter((item) => kept.includes(item.key)).map((item) => `${label(item)}: something else has begun to use it`);
+  left.push(...items.filter((item) => item.unreachable).map((item) => `${label(item)}: ${reason(item)}`));
   const budget = { tries: TRIES };
   if (volumes.length) {
     notice.value = { text: `Deleting the volumes of ${name} once its tasks have stopped. Keep this page open.` };

@@ -11,7 +11,7 @@ from cube.cli.confirm import confirm
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import note, raw
-from cube.cli.waiting.rollout import wait_until
+from cube.cli.waiting.rollout import lost_tasks, wait_until
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.units import plural
@@ -49,6 +49,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
     job = client.job(name) if found.version else None
     doomed = [item for item in found.items if not item.kept]
     kept = [item for item in found.items if item.kept]
+    unreachable = [item for item in kept if item.unreachable]
     if job is not None or doomed:
         lines = [f"  {item.label}{item.note and f': {item.note}'}" for item in doomed]
         if job is not None:
@@ -62,11 +63,20 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
     if settings.output == "json":
         result = {"name": name, "removed": removed, "kept": kept}
         raw(json.dumps(msgspec.to_builtins(result)).encode())
-    if failed:
+    if failed := failed + len(unreachable):
+        down = sorted({item.node for item in unreachable})
         raise CommandError(
             FAILED,
             f"{plural(failed, 'volume')} could not be deleted",
+            f"{', '.join(down)} cannot be reached" if down else "",
             hint=f"cube rm {name} --purge",
+        )
+    if lost := lost_tasks(client, name, "remove"):
+        raise CommandError(
+            FAILED,
+            f"{plural(len(lost), 'task')} of {name} could not be removed yet",
+            "a node that is down removes its tasks when it is back",
+            "cube node ls",
         )
     note("next: cube job ls")
 
@@ -115,9 +125,8 @@ def _delete_volume(client: Client, job: str, item: BelongingView) -> tuple[str, 
 
     def attempt() -> bool:
         nonlocal result
-        result = "", False
-        if why_kept := _new_use(client, job, item):
-            result = why_kept, False
+        result = _new_obstacle(client, job, item)
+        if result[0]:
             return True
         try:
             client.remove_volume(item.node, item.name)
@@ -130,14 +139,15 @@ def _delete_volume(client: Client, job: str, item: BelongingView) -> tuple[str, 
     return result
 
 
-def _new_use(client: Client, job: str, item: BelongingView) -> str:
-    """Return why a volume must stay after all, or "".
+def _new_obstacle(client: Client, job: str, item: BelongingView) -> tuple[str, bool]:
+    """Return why a volume must stay after all (or ""), and whether that is a failure.
 
     The node refuses only if a slot has claimed the volume, not if a job merely mounts it.
     """
     now = _find(client, job)
     if now is None:
-        return ""
+        return "", False
     if now.version:
-        return f"a new job {job} exists"
-    return next((one.kept for one in now.items if one.label == item.label), "")
+        return f"a new job {job} exists", False
+    same = (one for one in now.items if one.label == item.label)
+    return next(((one.kept, one.unreachable) for one in same), ("", False))

@@ -24,12 +24,16 @@ ID_CHARS = 12  # length of the id shown for an unnamed image, as in Docker
 def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
     """Remove unused images that Cube pulled and leftovers from old tasks, on one node or all."""
     client = settings.client
-    nodes = [client.node(name)] if name else _reachable_nodes(client)
+    nodes = [client.node(name)] if name else client.nodes()
     rows: list[list[str]] = []
     notes: list[str] = []
     failed: list[str] = []
     for node in nodes:
         try:
+            if not name and node.status in ("down", "left"):
+                note(f"note: {node.name} is {node.status}; nothing is removed on it")
+                failed += [node.name] if node.status == "down" else []
+                continue
             if plan:
                 problems = _plan(settings, client, node, rows, notes)
             else:
@@ -53,16 +57,6 @@ def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
             f"{', '.join(failed)} {what}",
             hint="\n".join(f"cube node show {n}" for n in failed),
         )
-
-
-def _reachable_nodes(client: Client) -> list[NodeView]:
-    reachable = []
-    for node in client.nodes():
-        if node.status in ("down", "left"):
-            note(f"note: {node.name} is {node.status}; nothing is removed on it")
-        else:
-            reachable.append(node)
-    return reachable
 
 
 # -- Planning --------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import click
 import msgspec
 
 from cube.cli.context import Settings, command
-from cube.cli.exits import clean
+from cube.cli.exits import FAILED, clean
 from cube.cli.output import Style, note, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
@@ -83,10 +83,12 @@ def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
         rows = sorted_rows(rates(first, second), sort)
         if settings.output == "json":
             raw(msgspec.json.encode({"nodes": second.nodes, "tasks": rows}))
-            return
-        show(settings, second, rows)
+        else:
+            show(settings, second, rows)
         for name in second.silent:
             note(f"cube: node {name} is not responding; its tasks are not shown")
+        if second.silent:
+            raise click.exceptions.Exit(FAILED)
         return
     _live(settings, client, job, sort, first)
 
@@ -98,6 +100,7 @@ def take_sample(client: Client, job: str | None) -> Sample:
     silent = []
     for node in nodes:
         if node.status in ("down", "left"):
+            silent += [node.name] if node.status == "down" else []
             continue
         try:
             stats = client.node_stats(node.id)
@@ -106,6 +109,8 @@ def take_sample(client: Client, job: str | None) -> Sample:
                 raise
             silent.append(node.name)
             continue
+        if stats.failed and not stats.tasks:  # its driver is not responding
+            silent.append(node.name)
         for item in stats.tasks:
             if job is None or item.name.partition(".")[0] == job:
                 tasks[item.id] = item
