@@ -129,6 +129,7 @@ class Node:
         )
         self._worker_loop = self._make_worker_loop()
         self.local_tasks.attachments = self._worker_loop.attachments
+        self.local_tasks.interruptions = self._worker_loop.interruptions
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)
         self._heartbeats = self._make_heartbeats()
         self.registration = Registration(

@@ -395,8 +395,11 @@ class Client(NotificationClient, VolumeClient):
         *,
         slot: int,
         attach: bool,
+        time_limit: str | None = None,
     ) -> TaskView:
         body = {"command": command, "entrypoint": entrypoint, "slot": slot, "attach": attach}
+        if time_limit is not None:  # older agents reject the field
+            body["time_limit"] = time_limit
         return self._write_json("POST", _job(job, "/tasks"), TaskView, {"group": group, **body})
 
     def task(self, task: str) -> TaskView:

@@ -7,6 +7,7 @@ received while it cannot be written, so backpressure keeps all buffers bounded.
 from __future__ import annotations
 
 import contextlib
+import errno
 import http.client
 import os
 import select
@@ -19,7 +20,7 @@ from wsproto.connection import CLIENT, Connection, ConnectionState
 from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, TextMessage
 from wsproto.utilities import generate_accept_token, generate_nonce
 
-from cube.client.errors import ApiProblem, BadAnswer, StreamBroken
+from cube.client.errors import ApiProblem, BadAnswer, InputUnreadable, StreamBroken
 from cube.client.transport import Request, Transport
 from cube.model.sessions import MESSAGE_BYTES_MAX, ExecOrder, FromCommand, ToCommand
 from cube.model.views.answers import ProblemView
@@ -84,7 +85,8 @@ class ExecSession:
 
         If `stdin` is None, the command gets no input. `output_fds` maps streams 1 and 2 to file
         descriptors. Whenever `wake` is readable, it is drained and `on_wake` is called. May raise
-        ApiProblem, StreamBroken or BadAnswer, and BrokenPipeError if the output is closed.
+        ApiProblem, StreamBroken, BadAnswer or InputUnreadable, and
+        BrokenPipeError if the output is closed.
         """
         if stdin is None:
             self.send_message(ToCommand(end_input=True))
@@ -131,13 +133,15 @@ class ExecSession:
     def _read_input(self, stdin: int) -> bool:
         """Read available input and queue it for sending.
 
-        At end of input, notify the remote command and return False.
+        At end of input, notify the remote command and return False. May raise InputUnreadable.
         """
         try:
             data = os.read(stdin, READ_BYTES)
         except BlockingIOError:
             return True
-        except OSError:
+        except OSError as error:
+            if error.errno != errno.EBADF:  # nohup leaves an input that is not open for reading
+                raise InputUnreadable(error.strerror or str(error)) from None
             data = b""
         if not data:
             self.send_message(ToCommand(end_input=True))

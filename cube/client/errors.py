@@ -53,3 +53,7 @@ class StreamBroken(ClientError):
 
 class BadAnswer(ClientError):
     """Raised when a response does not appear to come from a compatible agent."""
+
+
+class InputUnreadable(ClientError):
+    """Raised when a command's input cannot be read. Closing the session stops the command."""

@@ -66,6 +66,7 @@ SYNONYMS = {
     "labels": "docker.labels", "hostname": "docker.hostname", "cap_add": "docker.cap_add",
     "rlimits": "ulimits", "limits": "ulimits", "init": "docker.init", "pull": "docker.pull",
     "workdir": "working_dir", "cwd": "working_dir", "kill_timeout": "stop_timeout",
+    "timeout": "time_limit", "deadline": "time_limit", "max_runtime": "time_limit",
     "stop_grace_period": "stop_timeout", "singleton": "at_most_one", "network": "networks",
     "site": "ingress", "domain": "ingress", "global": "everywhere", "system": "everywhere",
     "every_node": "everywhere", "scaling": "autoscale", "hpa": "autoscale",
@@ -182,6 +183,9 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
         table.error("one_shot", f"has no effect in a job of type {job_type.value}", "leave it out")
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
         table.error("one_shot", 'conflicts with restart.policy = "always"', "on-failure or never")
+    if group.time_limit_ms and not (group.one_shot or job_type in (JobType.BATCH, JobType.CRON)):
+        hint = 'it needs type = "batch", type = "cron" or one_shot = true'
+        table.error("time_limit", "is only for tasks that run to completion", hint)
     if group.docker != DockerOptions():
         _check_docker_conflicts(table.table("docker"), group)
     check_network_conflicts(table, group)

@@ -251,6 +251,17 @@ GROUP = Section(
         help="The time between the stop signal and SIGKILL.",
     ),
     Key(
+        "time_limit",
+        field="time_limit_ms",
+        type=Duration(),
+        applies=lambda group: group.time_limit_ms,
+        help="For batch jobs, cron jobs and `one_shot` groups: the longest time that a task may "
+        "take, including its image pull and restarts. It is then stopped, fails, and is not retried.",
+        example='"1h"',
+        default_note="no limit",
+        needs="one_shot = true",
+    ),
+    Key(
         "shutdown_delay",
         field="shutdown_delay_ms",
         type=Duration(),

@@ -238,6 +238,13 @@ class OneOff(msgspec.Struct, frozen=True):
     is_attached: bool  # the task runs only while a client is connected to it
 
 
+class Forgotten(msgspec.Struct, frozen=True):
+    """The end of the newest task of a group whose record, and thus whose output, was deleted."""
+
+    group: str
+    at_ms: int
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its version history. Only commands from users or the leader change a job.
 
@@ -269,6 +276,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     # For each autoscaled group, the last change of its count and the last decision since then.
     scaling: dict[str, tuple[ScaleDecision, ...]] = {}
     one_off: OneOff | None = None  # if set, `parent` and `run` are set as for a cron run
+    forgotten: tuple[Forgotten, ...] = ()  # includes the tasks of cron runs
 
     @property
     def volumes_id(self) -> JobId:

@@ -435,6 +435,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     autoscale: Autoscale | None = None  # if set, the leader changes `count` within a version
     # The data is a cache: anonymous volumes are not kept, and missing data stops no task.
     disposable: bool = False
+    time_limit_ms: int = 0  # a task fails for good this long after it was placed; 0 means never
 
     @property
     def partner(self) -> str:
@@ -536,6 +537,7 @@ IN_PLACE_FIELDS = frozenset(
         "depends_on_started",
         "stop_timeout_ms",
         "shutdown_delay_ms",
+        "time_limit_ms",
         "placement",
         "ingress",
         "ingress_tls",

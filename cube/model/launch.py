@@ -274,13 +274,15 @@ class LogChunk(msgspec.Struct, frozen=True):
     """A chunk of a task's output, which may start or end in the middle of a line.
 
     `at_ms` is 0 if unknown. `dropped_bytes` estimates how much output was lost just before this
-    chunk because it was overwritten before being read.
+    chunk because it was overwritten before being read. A chunk with `deleted_until_ms` has no data,
+    and says that wanted output from before that time may have been rotated away or deleted.
     """
 
     stream: str  # stdout | stderr
     data: bytes
     at_ms: int = 0
     dropped_bytes: int = 0
+    deleted_until_ms: int = 0
 
 
 # marks the end of a task's existing output when following its logs; see Driver.logs

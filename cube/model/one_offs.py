@@ -39,7 +39,11 @@ def one_offs_of(jobs: Iterable[Job], parent: JobId) -> list[Job]:
 
 
 def one_off_spec(
-    spec: JobSpec, name: str, command: tuple[str, ...], entrypoint: tuple[str, ...]
+    spec: JobSpec,
+    name: str,
+    command: tuple[str, ...],
+    entrypoint: tuple[str, ...],
+    time_limit_ms: int = 0,
 ) -> JobSpec:
     """Return the spec of a one-off in the group `name`. Empty arguments keep the group's values.
 
@@ -59,6 +63,7 @@ def one_off_spec(
         command=command or (() if entrypoint else group.command),
         entrypoint=entrypoint or group.entrypoint,
         docker=docker,
+        time_limit_ms=time_limit_ms or group.time_limit_ms,
         restart=RestartPolicy(RestartCondition.NEVER),
         # An automatic failover must be able to rely on every writer having stopped.
         on_partition=OnPartition.STOP if name in groups_needing_lease(spec) else OnPartition.KEEP,

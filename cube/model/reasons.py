@@ -79,6 +79,7 @@ class TaskReason(enum.StrEnum):
     # the task cannot start until the container whose network it shares is running
     NO_PARTNER = "no_partner"
     VOLUME_HELD = "volume_held"  # the task stays stopped while a move copies its volumes
+    TIME_LIMIT = "time_limit"  # the task was stopped because it took longer than its group allows
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
     # The next two are reported with `lost`, by a node whose engine has failed. With ENGINE_GONE, it
@@ -129,12 +130,12 @@ def restarted(cause: str) -> str:
 def with_exit_code(message: str, exit_code: int | None, reason: str) -> str:
     """Append `(exit code N)` to a message unless it already contains the code.
 
-    The code is omitted for an unhealthy task. Such a task was stopped by its node, so its exit code
-    is meaningless.
+    The code is omitted for a task that was unhealthy or took too long. Such a task was stopped by
+    its node, so its exit code is meaningless.
     """
     if (
         exit_code is None
-        or reason == TaskReason.UNHEALTHY
+        or reason in (TaskReason.UNHEALTHY, TaskReason.TIME_LIMIT)
         or re.search(rf"\b{exit_code}\b", message)
     ):
         return message

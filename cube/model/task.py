@@ -103,6 +103,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # task starts, and only if the group has `ingress_image_port`.
     image_port: int = 0
     one_off: int = 0  # the number of the one-off command that the task runs (cube.model.one_offs)
+    has_lost_health: bool = False  # whether the task has ever stopped being healthy
 
     @property
     def name(self) -> str:

@@ -19,9 +19,10 @@ class Session(Protocol):
     """
 
     def output(self) -> AsyncIterator[ExecOutput]:
-        """Stream the command's output until the command exits. Call this only once.
+        """Stream the command's output until the command exits.
 
-        Background processes may keep the streams open, but are not waited for.
+        Background processes may keep the streams open, but are not waited for. If the reader is
+        cancelled, another call continues the output.
         """
         ...
 
@@ -48,6 +49,33 @@ class Session(Protocol):
     async def close(self) -> None:
         """Disconnect from the command and release the session.
 
-        The command is killed if it is still running after CLOSE_GRACE_MS. This is idempotent.
+        A command whose input was not ended never takes this for the end of its input: it is killed
+        first, or interrupted if it has a terminal. Any other command is killed if it is still
+        running after CLOSE_GRACE_MS. This is idempotent.
         """
         ...
+
+
+class SessionWrapper:
+    """A base class for sessions that change some of another session's behaviour."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def output(self) -> AsyncIterator[ExecOutput]:
+        return self._session.output()
+
+    async def write(self, data: bytes) -> None:
+        await self._session.write(data)
+
+    async def end_input(self) -> None:
+        await self._session.end_input()
+
+    async def resize(self, rows: int, columns: int) -> None:
+        await self._session.resize(rows, columns)
+
+    async def exit_code(self) -> int | None:
+        return await self._session.exit_code()
+
+    async def close(self) -> None:
+        await self._session.close()

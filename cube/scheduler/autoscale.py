@@ -26,11 +26,12 @@ from cube.model.autoscaling import (
 )
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
-from cube.model.lifecycle import TaskState
+from cube.model.lifecycle import Health, TaskState
+from cube.model.reasons import TaskReason
 from cube.model.task import Task
 
 ROUND_MS = 5_000
-# After this time, an unhealthy task is measured too, because the load may be the cause.
+# After this time, even a task that was never healthy is measured, because the load may be the cause.
 INITIALIZATION_MS = 300_000
 UNPLACED_MS = 15_000  # how long slots that never had a task may hold up a rollout
 # Limits the log entries for decisions that change nothing, if the load hovers at a threshold.
@@ -81,6 +82,9 @@ def is_warm(group: GroupSpec, task: Task, now_ms: int) -> bool:
         return False
     if now_ms - task.started_at_ms >= max(INITIALIZATION_MS, group.update.min_healthy_ms):
         return True
+    if task.has_lost_health and now_ms - task.started_at_ms >= group.update.min_healthy_ms:
+        # The task is known to work, so load is the likely reason why its checks fail or flap.
+        return task.health is not Health.UNKNOWN or task.reason == TaskReason.CHECK_FAILING
     return task.serving and now_ms - task.serving_since_ms >= group.update.min_healthy_ms
 
 

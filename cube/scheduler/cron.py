@@ -25,6 +25,7 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.job import CronSpec, Overlap
 from cube.model.lifecycle import TaskState
+from cube.model.reasons import TaskReason
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
@@ -320,6 +321,6 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
 def _describe_failure(task: Task) -> str:
     if task.state is not TaskState.FAILED:
         return f"{task.name}: {task.desired_reason or task.state}"
-    if task.exit_code is None:
+    if task.exit_code is None or task.reason == TaskReason.TIME_LIMIT:
         return f"{task.name}: {task.message or task.reason or 'failed'}"
     return f"{task.name}: exit code {task.exit_code}"

@@ -52,7 +52,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
     match code:
         case TaskReason.NONE:
             return state in FAILED_STATES
-        case TaskReason.UNHEALTHY | TaskReason.DRIVER:
+        case TaskReason.UNHEALTHY | TaskReason.TIME_LIMIT | TaskReason.DRIVER:
             return True
         case (
             TaskReason.CHECK_FAILING

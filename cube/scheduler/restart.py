@@ -18,7 +18,7 @@ from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
-from cube.model.reasons import DATA_REPLACED, StopReason
+from cube.model.reasons import DATA_REPLACED, StopReason, TaskReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.scheduler import filters
@@ -168,10 +168,12 @@ def slot_history(
 
 
 def stays_ended(group: GroupSpec, failed: Task) -> bool:
-    """Return True if restart.policy = "never" forbids starting the task again on any node.
+    """Return True if its time limit or restart.policy = "never" forbids starting the task again.
 
-    A task is still replaced if it never ran or was stopped because its health checks failed.
+    Despite the policy, a task is replaced if it never ran or its health checks failed.
     """
+    if failed.reason == TaskReason.TIME_LIMIT:
+        return True
     has_run = bool(failed.started_at_ms) or failed.exit_code is not None
     is_never = group.restart.policy is RestartCondition.NEVER
     return is_never and has_run and failed.reason != UNHEALTHY

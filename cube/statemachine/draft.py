@@ -11,10 +11,12 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from cube.model.cluster import ClusterState, Job, Node, port_key, published_keys
+from cube.model.cluster import ClusterState, Forgotten, Job, Node, port_key, published_keys
 from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskEvent
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.images.repository import Repository
+from cube.model.job import GROUPS_MAX
+from cube.model.levels import SINCE
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import SERVICE_NUMBER_MAX
 from cube.model.network.certificates import Challenge, SiteCertificate
@@ -372,7 +374,22 @@ class Draft:
         if task.state not in UNINDEXED:
             self._by_state.discard(task.state, task.id)
         self._announce_task(task, "removed")
+        if self.level >= SINCE["Job.forgotten"] and not task.one_off:
+            self._note_forgotten(task)
         self.drop_job_if_over(task.job_id)
+
+    def _note_forgotten(self, task: Task) -> None:
+        """Record that a task's output is gone, so that readers of its job's logs can be told."""
+        job = self._jobs.get(task.job_id)
+        job = job and self._jobs.get(job.parent or job.id)
+        has_run = task.started_at_ms or task.attempt > 1 or task.exit_code is not None
+        if job is None or job.deleted or not has_run:
+            return
+        new = Forgotten(task.group, task.finished_at_ms or self.now_ms)
+        by_time = sorted((*job.forgotten, new), key=lambda one: one.at_ms)
+        newest = {one.group: one for one in by_time}
+        kept = sorted(newest.values(), key=lambda one: one.at_ms)[-GROUPS_MAX:]
+        self._jobs[job.id] = msgspec.structs.replace(job, forgotten=tuple(kept))
 
     def drop_job_if_over(self, job_id: JobId) -> None:
         """Remove a deleted job or a one-off once it has no tasks left."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -18,11 +17,11 @@ from cube.cluster.state_feed import States
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, Observation, RunState
-from cube.model.sessions import ExecOrder, ExecOutput
+from cube.model.sessions import ExecOrder
 from cube.model.task import Task
 from cube.ports.attach import AttachedStarter
 from cube.ports.driver import Driver
-from cube.ports.session import Session
+from cube.ports.session import Session, SessionWrapper
 
 ARRIVAL_S = 30.0  # how long a task waits for its client
 # A process's supervisor cannot pass a terminal on. The task therefore runs this placeholder, and
@@ -118,8 +117,10 @@ class Attachments:
             seen = await driver.start(msgspec.structs.replace(launch, command=PLACEHOLDER))
             session = await driver.open_exec(launch.task_id, launch.attempt, order)
         if self._clients.get(launch.task_id) is not client:
-            await session.close()
-            return await driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
+            try:
+                return await driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
+            finally:
+                await session.close()
         client.session.set_result(session)
         return seen
 
@@ -142,28 +143,26 @@ def _client_gone() -> DriverFailed:
     return DriverFailed("client_gone", "its client has disconnected", transient=False)
 
 
-class _TaskSession:
+class _TaskSession(SessionWrapper):
     """A session that stops its task when it is closed."""
 
     def __init__(self, owner: Attachments, driver: Driver, task: Task, session: Session) -> None:
-        self._owner, self._driver, self._task, self._session = owner, driver, task, session
-
-    def output(self) -> AsyncIterator[ExecOutput]:
-        return self._session.output()
-
-    async def write(self, data: bytes) -> None:
-        await self._session.write(data)
-
-    async def end_input(self) -> None:
-        await self._session.end_input()
-
-    async def resize(self, rows: int, columns: int) -> None:
-        await self._session.resize(rows, columns)
-
-    async def exit_code(self) -> int | None:
-        return await self._session.exit_code()
+        super().__init__(session)
+        self._owner, self._driver, self._task = owner, driver, task
 
     async def close(self) -> None:
+        # Stop the task first, because closing the session ends the command's input.
+        draining = asyncio.create_task(self._drain())
+        try:
+            await self._owner.stop(self._driver, self._task.id, self._task.attempt)
+        finally:
+            draining.cancel()
+            await asyncio.wait({draining})
+            with contextlib.suppress(DriverFailed):
+                await super().close()
+
+    async def _drain(self) -> None:
+        """Discard the output, which would otherwise block a command that is shutting down."""
         with contextlib.suppress(DriverFailed):
-            await self._session.close()
-        await self._owner.stop(self._driver, self._task.id, self._task.attempt)
+            async for _ in self.output():
+                await asyncio.sleep(0)

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 
 from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
@@ -23,12 +23,14 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import CheckAnswer, PastStats
 from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
+from cube.ports.kept import OutputKeeper
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint, TaskSockets
 from cube.ports.volumes import VolumeStore
 from cube.worker.attachments import Attachments
 from cube.worker.checks import CheckAnswers
 from cube.worker.frozen_tasks import when_thawed
+from cube.worker.interruptions import Interruptions, WatchedSession
 from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
@@ -50,6 +52,22 @@ async def _not_logged(task: Task) -> AsyncIterator[LogChunk]:
     yield LogChunk("stderr", f"cube: the output of {task.name} goes only to its client\n".encode())
 
 
+async def _unless_deleted(
+    chunks: AsyncIterator[LogChunk], keeper: OutputKeeper, task: Task
+) -> AsyncIterator[LogChunk]:
+    """Yield a finished task's output, or a notice if something like `docker prune` deleted it."""
+    is_empty = True
+    try:
+        async for chunk in chunks:
+            is_empty = False
+            yield chunk
+    finally:
+        if isinstance(chunks, AsyncGenerator):
+            await chunks.aclose()
+    if is_empty and task.id not in await keeper.kept():
+        yield LogChunk("stderr", b"", deleted_until_ms=task.finished_at_ms)
+
+
 class DriverTasks:
     """The implementation of ports.cluster.LocalTasks that uses this node's drivers."""
 
@@ -66,6 +84,7 @@ class DriverTasks:
         """
         self._login_of = login_of
         self.attachments: Attachments | None = None  # set once the worker loop exists
+        self.interruptions = Interruptions()  # replaced by that of the worker loop
         self._drivers = drivers
         self._clock = clock
         self._on_exec = on_exec
@@ -84,9 +103,12 @@ class DriverTasks:
     ) -> AsyncIterator[LogChunk]:
         if self.attachments is not None and self.attachments.is_attached(task.id):
             return _not_logged(task)
-        return self._driver(task).logs(
-            task.id, streams=streams, tail=tail, since_ms=since_ms, follow=follow
-        )
+        driver = self._driver(task)
+        chunks = driver.logs(task.id, streams=streams, tail=tail, since_ms=since_ms, follow=follow)
+        is_wanted = task.released and task.started_at_ms and task.finished_at_ms > since_ms
+        if is_wanted and isinstance(driver, OutputKeeper):
+            return _unless_deleted(chunks, driver, task)
+        return chunks
 
     async def stats(self, task: Task) -> TaskStats:
         driver = self._driver(task)
@@ -137,6 +159,15 @@ class DriverTasks:
         An attacker with access to the cluster state cannot alter that log. `on_exec` may record the
         exec elsewhere too. The session's input and output are not recorded.
         """
+        with self.interruptions.watch(task) as watch:
+            async with self._session(task, order, caller) as session:
+                # A copy that reports success is complete, even if its task is being stopped.
+                yield session if order.files else WatchedSession(session, self._driver(task), watch)
+
+    @contextlib.asynccontextmanager
+    async def _session(
+        self, task: Task, order: ExecOrder, caller: ExecCaller
+    ) -> AsyncIterator[Session]:
         if self._sessions >= SESSIONS_MAX:
             raise DriverFailed(
                 "too_many_sessions",

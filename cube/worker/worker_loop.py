@@ -40,12 +40,14 @@ from cube.worker.attachments import Attachments
 from cube.worker.checks import named, reconsider, run_check
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
+from cube.worker.core.endings import why_stopping
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
 from cube.worker.core.reports import is_reflected
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
+from cube.worker.interruptions import Interruptions
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
 from cube.worker.volume_watch import VolumeWatch
@@ -125,7 +127,7 @@ class WorkerLoop:
         soon. `on_checked` receives each health check result and its duration in milliseconds.
         """
         self._on_started = on_started
-        self.attachments = Attachments(states)
+        self.attachments, self.interruptions = Attachments(states), Interruptions()
         self._worker = worker
         self._node_id = node_id
         self._drivers = drivers
@@ -385,7 +387,11 @@ class WorkerLoop:
         for seen in filter(self.attachments.is_abandoned, observations):
             _ = self._spawn(self.attachments.stop(self._drivers[name], seen.task_id, seen.attempt))
         self._inputs.put_nowait(
-            i.Recovered(instruction.token, tuple(map(self._hide_secrets, observations)))
+            i.Recovered(
+                instruction.token,
+                tuple(map(self._hide_secrets, observations)),
+                self._clock.now_ms(),
+            )
         )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:
@@ -460,6 +466,9 @@ class WorkerLoop:
         kind = type(instruction)
         slots = self._slots.setdefault((instruction.driver, kind), asyncio.Semaphore(_SLOTS[kind]))
         answer: i.Input
+        if isinstance(instruction, do.Stop | do.Kill):
+            cause = why_stopping(self._worker.tasks[instruction.task_id])
+            self.interruptions.note(instruction.task_id, instruction.attempt, cause)
         await self._wait_for_archive(instruction)
         try:
             if isinstance(instruction, do.Prepare):
@@ -490,6 +499,8 @@ class WorkerLoop:
             if isinstance(seen, str):
                 answer = i.InstructionDone(instruction.token, digest=seen)
             else:
+                if seen is not None:
+                    self.interruptions.note(seen.task_id, seen.attempt, seen.interrupted)
                 answer = i.InstructionDone(instruction.token, seen and self._hide_secrets(seen))
         self._inputs.put_nowait(answer)
 

@@ -179,6 +179,8 @@ class _Output:
             failures = await self._find_failures()
             self._update_sources(log, is_first=True)
             self._add_failures(failures)
+            for piece in drain_as_json(self._expired()):
+                yield piece
             async with contextlib.aclosing(self._past()) as past:
                 async for batch in past:
                     for piece in drain_as_json(batch):
@@ -193,6 +195,21 @@ class _Output:
         finally:
             await sources.close()
 
+    def _expired(self) -> list[LogLine]:
+        """Return a notice if the request covers a time whose tasks have been deleted."""
+        wanted, log = self._wanted, self._wanted.log
+        is_recent = not log.since_ms and (wanted.current_at_ms or log.tail is not None)
+        if self._is_for_node or is_recent or wanted.failed is Failed.ONLY:
+            return []
+        until_ms = wanted.tasks.forgotten_until_ms(self._job)
+        if until_ms <= log.since_ms:
+            return []
+        text = (
+            f"output from before {rfc3339(until_ms)} may be missing: older tasks of "
+            f"{self._job.name} are no longer kept"
+        )
+        return [LogLine(None, "", "", "", CUBE, text, expired=True)]
+
     async def _find_failures(self) -> list[Failure]:
         """Return the wanted failures of this node, and find the other nodes that have any."""
         wanted, state = self._wanted, self._cluster.state()
@@ -202,7 +219,7 @@ class _Output:
             answers, missing = await ask_nodes(self._call, self._job, wanted.log.since_ms)
             read_anyway = self._other_nodes(state, self._ids(state).values())
             for node_id, why in missing.items():
-                if node_id not in read_anyway or not _may_answer(state.nodes.get(node_id)):
+                if node_id not in read_anyway:
                     text = f"{why}; any failed attempts on it are missing"
                     self._sources.add_notice(state.name_of_node(node_id), text)
             self._with_failures = set(answers)
@@ -246,6 +263,10 @@ class _Output:
                     if not is_large and newest.size_bytes > SMALL_TAIL_BYTES:
                         is_large = True
                         self._reserve_tail(slot, newest)
+                if newest.is_cut and newest.bytes_max > SMALL_TAIL_BYTES:
+                    here = self._cluster.state().name_of_node(self._here)
+                    text = "older lines are left out, because they are too large; ask for all lines"
+                    self._sources.add_notice(here, text)
                 yield newest.take()
 
     def _reserve_tail(self, slot: contextlib.ExitStack, newest: Newest) -> None:
@@ -317,10 +338,14 @@ class _Output:
         current = {*nodes, *(task.id for task in tasks)}
         self._known = {name for name in self._known if name in current or sources.is_reading(name)}
         for node_id in nodes:
+            name = state.name_of_node(node_id)
             if node_id not in self._known and _may_answer(state.nodes.get(node_id)):
                 self._known.add(node_id)
-                name = state.name_of_node(node_id)
                 sources.add(node_id, name, partial(self._read_node, node_id), log_query)
+            elif is_first and node_id in state.nodes:
+                sources.add_notice(
+                    name, "the node has left; the output of its tasks cannot be read"
+                )
         fresh = [task for task in tasks if task.id not in self._known]
         here = state.name_of_node(self._here)
         free_slots = max(0, TASKS_MAX - sum(sources.is_reading(task.id) for task in tasks))

@@ -67,8 +67,10 @@ async def _starts_ms(call: Call, task: Task, wanted: LogQuery) -> dict[str, int]
         oldest = msgspec.structs.replace(wanted, streams=(stream,), tail=None, follow=False)
         with contextlib.suppress(DriverFailed):
             async with contextlib.aclosing(from_driver(call, task, oldest)) as chunks:
-                if (first := await anext(chunks, None)) is not None:
-                    found[stream] = first.at_ms
+                async for chunk in chunks:
+                    if not chunk.deleted_until_ms:
+                        found[stream] = chunk.at_ms
+                        break
     return found
 
 

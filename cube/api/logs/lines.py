@@ -54,6 +54,9 @@ def memory_bytes(line: LogLine) -> int:
 
 
 def gap_text(chunk: LogChunk) -> str:
+    if chunk.deleted_until_ms:
+        until = rfc3339(chunk.deleted_until_ms)
+        return f"output from before {until} may be missing: the task's log was rotated or deleted"
     return (
         f"about {format_size(chunk.dropped_bytes)} of {chunk.stream} dropped here: it was written "
         "faster than it is read"
@@ -83,6 +86,9 @@ class Lines:
     def of(self, chunk: LogChunk) -> list[LogLine]:
         """Add a chunk and return the lines that it completes."""
         at, found = rfc3339(chunk.at_ms), []
+        if chunk.deleted_until_ms:
+            notice = self._line(at, CUBE, gap_text(chunk).encode())
+            return [msgspec.structs.replace(notice, expired=True)]
         if chunk.dropped_bytes:
             found = [*self._end(chunk.stream), self._line(at, CUBE, gap_text(chunk).encode())]
         began_at, start = self._open.pop(chunk.stream, (at, b""))
@@ -163,8 +169,9 @@ class Newest:
         self._count = count
         self._lines: deque[LogLine] = deque()
         self._node_notices: list[LogLine] = []
-        self._bytes_max = HELD_BYTES_MAX
+        self.bytes_max = HELD_BYTES_MAX
         self.size_bytes = 0
+        self.is_cut = False  # whether wanted lines were dropped for their size
 
     def add(self, lines: Sequence[LogLine]) -> None:
         for line in lines:
@@ -176,11 +183,12 @@ class Newest:
             self._trim()
 
     def limit_to(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._trim()
 
     def _trim(self) -> None:
-        while len(self._lines) > self._count or self.size_bytes > self._bytes_max:
+        while len(self._lines) > self._count or self.size_bytes > self.bytes_max:
+            self.is_cut |= len(self._lines) <= self._count
             self.size_bytes -= memory_bytes(self._lines.popleft())
 
     def take(self) -> list[LogLine]:

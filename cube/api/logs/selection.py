@@ -60,6 +60,13 @@ class Selection(msgspec.Struct, frozen=True):
             current = set(newest.values())
         return {task.id for task in existing} - current
 
+    def forgotten_until_ms(self, job: Job) -> int:
+        """Return when the newest deleted task that the filter might match ended, or 0."""
+        entry = job.entry_of(self.version) if self.version else None
+        times = (one.at_ms for one in job.forgotten if self.group in ("", one.group))
+        until_ms = max(times, default=0)
+        return 0 if entry is not None and until_ms < entry.created_at_ms else until_ms
+
     def expects_tasks(self, job: Job, status: JobStatus) -> bool:
         """Return True if the job may still get new tasks that match the filter."""
         if status in _FINAL_STATUSES or self.version not in (0, job.version):

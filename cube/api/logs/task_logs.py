@@ -278,7 +278,7 @@ class Gaps:
         self._ends_open = False  # True if the last chunk did not end with a newline
 
     def with_gap_notice(self, chunk: LogChunk) -> Iterator[LogChunk]:
-        if chunk.dropped_bytes:
+        if chunk.dropped_bytes or chunk.deleted_until_ms:
             start = "\n" if self._ends_open else ""
             text = f"{start}-- cube: {gap_text(chunk)} --\n"
             self._ends_open = False

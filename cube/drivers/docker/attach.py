@@ -19,6 +19,7 @@ from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.frames import Frames
 from cube.drivers.docker.exec import ANSWER_S, DETACH_KEYS
 from cube.drivers.docker.labels import Raw
+from cube.drivers.input_guard import InputGuard
 from cube.model.errors import DriverFailed
 from cube.model.launch import Observation
 from cube.model.sessions import ExecOrder, ExecOutput
@@ -51,6 +52,8 @@ class AttachedSession:
         self._loop = asyncio.get_running_loop()
         self._container_id = ""
         self._connections: list[Connection] = []  # the streams, then the exit code
+        self._frames = Frames()
+        self._guard: InputGuard | None = None
         self._is_input_over = self._is_closed = False
 
     def configured(self, config: Raw) -> Raw:
@@ -92,6 +95,8 @@ class AttachedSession:
                     await connection.request("POST", f"{path}/{target}", headers)
                     if not connection.is_ok and connection.status != SWITCHING_PROTOCOLS:
                         raise await connection.problem()
+            if not self._order.tty:
+                self._guard = InputGuard(self._connections[0].fileno())
         except (*CONNECTION_ERRORS, TimeoutError) as error:
             raise engine_down(f"cannot attach: {str(error) or 'timed out'}") from None
         finally:
@@ -99,7 +104,7 @@ class AttachedSession:
                 await self._disconnect()
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        frames, streams = Frames(), self._connections[0]
+        frames, streams = self._frames, self._connections[0]
         try:
             while data := await streams.read():
                 for stream, piece in [("stdout", data)] if self._order.tty else frames.feed(data):
@@ -109,6 +114,7 @@ class AttachedSession:
         except CONNECTION_ERRORS as error:
             if not self._is_closed:
                 raise engine_down(f"lost the command's output: {error}") from None
+        self._release_guard()
 
     async def write(self, data: bytes) -> None:
         if not self._is_input_over:
@@ -120,8 +126,13 @@ class AttachedSession:
             await self.write(b"\x04")
         elif not self._is_input_over:
             self._is_input_over = True
+            self._release_guard()
             with contextlib.suppress(*CONNECTION_ERRORS):
                 self._connections[0].write_eof()
+
+    def _release_guard(self) -> None:
+        if self._guard is not None:
+            self._guard.release()
 
     async def resize(self, rows: int, columns: int) -> None:
         if self._order.tty:
@@ -142,5 +153,7 @@ class AttachedSession:
         await self._disconnect()
 
     async def _disconnect(self) -> None:
+        if self._guard is not None:
+            self._guard.abandon()  # the container may have survived the attempt to stop it
         while self._connections:
             await self._connections.pop().close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -13,7 +14,7 @@ import msgspec
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
-from cube.drivers.docker.engine.engine import Engine, describe
+from cube.drivers.docker.engine.engine import Client, Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
 from cube.model.errors import DriverFailed
@@ -103,6 +104,8 @@ async def read_output(
         if wanted.follow:
             yield END_OF_PAST
     else:
+        if until_ms := await _deleted_until_ms(engine, found[0], wanted):
+            yield LogChunk(wanted.streams[0], b"", deleted_until_ms=until_ms)
         for earlier in found if not wanted.follow else found[:-1]:
             async with aclosing(_read(engine, earlier, past)) as batches:
                 async for batch in batches:
@@ -126,6 +129,27 @@ async def read_output(
         container = next((other for other in later if other.attempt > ended), None)
         # The next attempt usually continues the same container's log.
         live = msgspec.structs.replace(live, tail=None, since_ns=since_ns)
+
+
+async def _deleted_until_ms(engine: Engine, one: Found, wanted: LogRequest) -> int:
+    """Return the time of the oldest line if rotation may have deleted wanted lines, or else 0.
+
+    The engine does not say whether it has deleted a file, only where the files are. It may have if
+    the container has all the files that it is allowed, which only root on its host can see.
+    """
+
+    def has_all_files(client: Client) -> bool:
+        inspected = containers.inspect(client, one.id) or {}
+        config = inspected.get("HostConfig", {}).get("LogConfig", {}).get("Config") or {}
+        path, count = inspected.get("LogPath"), config.get("max-file", "")
+        return bool(path) and count.isdecimal() and os.path.exists(f"{path}.{int(count) - 1}")
+
+    if not wanted.streams or not await engine.call(has_all_files):
+        return 0
+    async with aclosing(_read(engine, one, LogRequest(("stdout", "stderr")))) as batches:
+        first = await anext(batches, None)
+    at_ms = first.chunks[0].at_ms if first else 0
+    return at_ms if at_ms * 1_000_000 > wanted.since_ns else 0
 
 
 async def _containers_of(engine: Engine, marks: NodeLabels, task_id: TaskId) -> list[Found]:

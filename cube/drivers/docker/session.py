@@ -20,6 +20,7 @@ from cube.drivers.docker.engine.failures import engine_down, explain
 from cube.drivers.docker.engine.frames import Frames
 from cube.drivers.docker.exec import ANSWER_S, DETACH_KEYS, Prepared, is_over, kill_exec
 from cube.drivers.docker.labels import NodeLabels
+from cube.drivers.input_guard import InputGuard
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.sessions import NOT_EXECUTABLE, NOT_FOUND, ExecOrder, ExecOutput
@@ -81,13 +82,19 @@ async def open_session(
         await connection.close()
         engine.commands.discard(prepared.exec_id)
         raise
-    return DockerSession(engine, prepared, connection, order)
+    try:
+        return DockerSession(engine, prepared, connection, order)
+    except DriverFailed:
+        await _abort_exec(engine, prepared, connection)
+        raise
 
 
 async def _abort_exec(engine: Engine, prepared: Prepared, connection: Connection) -> None:
-    """Close the connection and kill the exec, which may have started or may be about to start."""
-    await connection.close()
-    await kill_exec(engine, prepared)
+    """Kill the exec, which may have started or may be about to start, and close the connection."""
+    try:
+        await kill_exec(engine, prepared)
+    finally:
+        await connection.close()
     engine.commands.discard(prepared.exec_id)
 
 
@@ -102,6 +109,8 @@ class DockerSession:
         self._code: int | None = None  # exit code to report if the command could not be started
         self._has_ended = self._is_closed = False
         self._is_input_over = False
+        self._frames = Frames()
+        self._guard = None if order.tty else InputGuard(connection.fileno())
         self._sizing: asyncio.Task[None] | None = None
         if order.tty:
             self._sizing = asyncio.create_task(self._resize(order.rows, order.columns))
@@ -119,6 +128,7 @@ class DockerSession:
             if not self._is_closed:
                 raise engine_down(f"lost the command's output: {error}") from None
         self._has_ended = True
+        self._release_guard()
 
     async def _never_started(self) -> bool:
         """Return True if the command never started.
@@ -137,9 +147,8 @@ class DockerSession:
         return False
 
     async def _pieces(self) -> AsyncIterator[tuple[str, bytes]]:
-        frames = Frames()
         while data := await self._connection.read():
-            for piece in [("stdout", data)] if self._is_terminal else frames.feed(data):
+            for piece in [("stdout", data)] if self._is_terminal else self._frames.feed(data):
                 yield piece
 
     def _explain(self, data: bytes) -> bytes:
@@ -163,8 +172,13 @@ class DockerSession:
             await self.write(b"\x04")
         elif not self._is_input_over:
             self._is_input_over = True
+            self._release_guard()
             with contextlib.suppress(*CONNECTION_ERRORS):
                 self._connection.write_eof()
+
+    def _release_guard(self) -> None:
+        if self._guard is not None:
+            self._guard.release()
 
     async def resize(self, rows: int, columns: int) -> None:
         if self._is_terminal:
@@ -209,14 +223,29 @@ class DockerSession:
             return
         self._is_closed = True
         await self._stop_sizing()
-        if not self._has_ended:
-            await self.end_input()
-            await self._wait_or_kill()
-        await self._connection.close()
+        try:
+            if not self._has_ended:
+                await self._end_command()
+        finally:
+            if self._guard is not None:
+                self._guard.abandon()  # the command may have survived the attempt to kill it
+            await self._connection.close()
         self._engine.commands.discard(self._prepared.exec_id)
 
+    async def _end_command(self) -> None:
+        if self._is_terminal:
+            # The engine cannot hang up a terminal. Ctrl-C stops a program that is reading its
+            # input, and Ctrl-D then ends a shell.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_GRACE_MS / 1000):
+                    await self.write(b"\x03\x04")
+        elif not self._is_input_over:
+            # Wait afterwards, because a kill from inside the container takes a moment.
+            await kill_exec(self._engine, self._prepared)
+        await self._wait_or_kill()
+
     async def _wait_or_kill(self) -> None:
-        """Wait for the command to exit after its input was closed, and kill it if it does not."""
+        """Wait for the command to exit, and kill it if it does not."""
         try:
             for _ in range(CLOSE_GRACE_MS // POLL_INTERVAL_MS):
                 if is_over(await self._inspect()):

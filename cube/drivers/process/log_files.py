@@ -66,6 +66,9 @@ class StreamReader:
         self._largest = 0
         self._dropped = 0
 
+    def from_start(self) -> StreamReader:
+        return StreamReader(Path(self._directory), self._stream)
+
     def new_pieces(self) -> Iterator[Piece]:
         """Lazily yield the pieces of output written since the last call.
 
@@ -154,13 +157,23 @@ class LogReader:
             for reader in self._readers:
                 reader.rewind(pieces)
         self._upcoming = self._scan()
+        self._notices = [] if tail is not None else self._rotation_notices()
+
+    def _rotation_notices(self) -> list[LogChunk]:
+        """Return a notice if a stream's deleted segments may have had wanted output."""
+        oldest = (next(reader.from_start().new_pieces(), None) for reader in self._readers)
+        return [
+            LogChunk(piece.stream, b"", deleted_until_ms=piece.at_ms)
+            for piece in oldest
+            if piece is not None and piece.segment > 1 and piece.at_ms > self._since_ms
+        ]
 
     def read(self, bytes_max: int) -> list[LogChunk]:
         """Return the next chunks of output, totalling about `bytes_max` bytes.
 
         Return an empty list if there is no new output.
         """
-        chunks: list[LogChunk] = []
+        chunks, self._notices = self._notices, []
         total = 0
         while total < bytes_max:
             piece = next(self._upcoming, None)

@@ -11,12 +11,14 @@ import struct
 import termios
 from collections.abc import AsyncIterator
 
+from cube.drivers.input_guard import InputGuard
 from cube.drivers.process.host import start_time
 from cube.drivers.process.orders import exec_order
 from cube.drivers.process.processes import ProcessWatch, signal_session
 from cube.drivers.process.spawning import spawn
 from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.drivers.process.wire import Order
+from cube.model.errors import DriverFailed
 from cube.model.sessions import ExecOrder, ExecOutput
 from cube.ports.session import CLOSE_GRACE_MS
 
@@ -68,7 +70,9 @@ def _on_pipes(packed: bytes, label: str) -> ProcessSession:
         for fd in (ins[0], output_fds[1], errs[1]):
             os.close(fd)
     streams = {output_fds[0]: "stdout", errs[0]: "stderr"}
-    return ProcessSession(pid, ins[1], streams, is_terminal=False)
+    session = ProcessSession(pid, ins[1], streams, is_terminal=False)
+    session.guard_input()
+    return session
 
 
 def _set_size(fd: int, rows: int, columns: int) -> None:
@@ -93,8 +97,23 @@ class ProcessSession:
         for fd in self._open:
             os.set_blocking(fd, False)
         self._watch = ProcessWatch(os.pidfd_open(pid), self._on_exit)
+        self._guard: InputGuard | None = None
+
+    def guard_input(self) -> None:
+        """Guard the input against the agent's death. On DriverFailed, the session is closed."""
+        try:
+            self._guard = InputGuard(self._stdin, self._pid)
+        except DriverFailed:
+            self.kill()
+            self._close_fds()
+            raise
+
+    def _release_guard(self) -> None:
+        if self._guard is not None:
+            self._guard.release()
 
     def _on_exit(self) -> None:
+        self._release_guard()  # the process group's id may be reused from now on
         self._readable.set()
         self._writable.set()
 
@@ -177,24 +196,37 @@ class ProcessSession:
         return self._watch.exit_code
 
     async def close(self) -> None:
-        for fd in list(self._open):
-            self._close_fd(fd)  # closing a terminal sends SIGHUP to its processes
-        if not self._watch.over.is_set():
-            await asyncio.to_thread(signal_session, self._pid, self._started, signal.SIGHUP)
-            if not await self._watch.within(CLOSE_GRACE_MS):
-                await asyncio.to_thread(signal_session, self._pid, self._started, signal.SIGKILL)
-                await self._watch.over.wait()
+        # Signal first, because closing the descriptors ends the command's input.
+        if self._stdin in self._open and not self._is_terminal:
+            self.kill()
+        try:
+            await self._signal(signal.SIGHUP)
+        finally:
+            self._close_fds()
+        if not await self._watch.within(CLOSE_GRACE_MS):
+            await self._signal(signal.SIGKILL)
+            await self._watch.over.wait()
+
+    async def _signal(self, number: int) -> None:
+        if not self.is_over:
+            await asyncio.to_thread(signal_session, self._pid, self._started, number)
 
     @property
     def is_over(self) -> bool:
         return self._watch.over.is_set()
 
     def kill(self) -> None:
-        """Kill all of the session's processes immediately, because its task has exited."""
+        """Kill all of the session's processes immediately."""
         if not self.is_over:
             signal_session(self._pid, self._started, signal.SIGKILL)
 
+    def _close_fds(self) -> None:
+        for fd in list(self._open):
+            self._close_fd(fd)
+
     def _close_fd(self, fd: int) -> None:
+        if fd == self._stdin:
+            self._release_guard()
         if fd in self._open:
             self._open.discard(fd)
             self._output_fds.pop(fd, None)

@@ -103,6 +103,7 @@ class StartOneOff(msgspec.Struct, frozen=True, kw_only=True, tag="start_one_off"
     command: tuple[str, ...] = ()
     entrypoint: tuple[str, ...] = ()
     is_attached: bool = False
+    time_limit_ms: int = 0  # 0 keeps the group's limit
 
 
 class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):

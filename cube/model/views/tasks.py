@@ -146,6 +146,7 @@ class LogLine(msgspec.Struct, frozen=True, omit_defaults=True):
     `at` is an RFC 3339 time, or null if the driver does not record times. `stream` is stdout,
     stderr, or `cube` for Cube's own notices about the output. A notice without a task concerns the
     node. `raw` holds the line's exact bytes in base64, and is present only if they are not UTF-8.
+    `expired` marks a notice about output that was deleted, so that asking again cannot help.
     """
 
     at: str | None
@@ -155,3 +156,4 @@ class LogLine(msgspec.Struct, frozen=True, omit_defaults=True):
     stream: str
     text: str
     raw: bytes = b""
+    expired: bool = False

@@ -15,7 +15,7 @@ from cube.model.diagnostics.explain import (
 )
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
-from cube.model.reasons import StopReason
+from cube.model.reasons import StopReason, TaskReason
 from cube.model.units import format_duration
 from cube.scheduler import filters
 from cube.scheduler.advice import advice, start_failure_advice
@@ -302,6 +302,8 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
     if all(stays_ended(view.group, last[number]) for number in failed):
         summary = f"{task_count(failed)} failed, not started again: {failure_text(failure)}"
         limit = Reason("restart_policy", 'the restart policy is "never"')
+        if all(last[number].reason == TaskReason.TIME_LIMIT for number in failed):
+            limit = Reason("time_limit", "a task that exceeds its time_limit is not retried")
         hints.append(f"cube restart {view.job.name}")
     else:
         summary = f"gave up on {task_count(failed)}: {failure_text(failure)}"

@@ -18,6 +18,7 @@ from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task
+from cube.model.units import DURATION_MS_MAX
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import runs, stored
@@ -37,9 +38,11 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         return Rejected(RejectReason.REFUSED, f"node {name} is not ready")
     if body.slot < 0 or draft.task(body.task_id) is not None:
         return Rejected(RejectReason.INVALID, "the slot or the task id is invalid")
+    if not 0 <= body.time_limit_ms <= DURATION_MS_MAX:
+        return Rejected(RejectReason.INVALID, "the time limit is out of range")
     if job.name == INGRESS_JOB:  # its tasks receive the private keys of all sites
         return Rejected(RejectReason.REFUSED, "the site proxy cannot run one-off commands")
-    spec = one_off_spec(job.spec, body.group, body.command, body.entrypoint)
+    spec = one_off_spec(job.spec, body.group, body.command, body.entrypoint, body.time_limit_ms)
     refusal = stored.refusal(draft, spec) or _take_volumes(draft, job, group, body)
     if refusal := refusal or _make_room(draft, job):
         return refusal

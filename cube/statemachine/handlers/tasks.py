@@ -14,7 +14,7 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
-from cube.model.levels import GIVE_UP_LEVEL
+from cube.model.levels import GIVE_UP_LEVEL, SINCE
 from cube.model.lifecycle import (
     ENDED,
     REVIVED,
@@ -35,6 +35,7 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import images
 
 _NUMBER_MAX = 1 << 62  # safely below the largest integer that a log entry can hold
+_LOST_HEALTH_LEVEL = SINCE["Task.has_lost_health"]
 _ENDED_LATE = {
     StopReason.REPLACED.value: "its node is back; another task had replaced it meanwhile"
 }
@@ -271,10 +272,13 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         after = msgspec.structs.replace(after, reason=reason, message=message)
     if moved or not task.ended:
         health = _health(draft, task, item)
+        is_losing = task.health is Health.HEALTHY and health is not Health.HEALTHY
         after = msgspec.structs.replace(
             after,
             health=health,
             health_at_ms=draft.now_ms if health is not task.health else task.health_at_ms,
+            has_lost_health=task.has_lost_health
+            or (is_losing and draft.level >= _LOST_HEALTH_LEVEL),
             handle=item.handle,
             image_port=item.image_port if 0 < item.image_port <= PORT_MAX else 0,
             image_digest=item.image_digest if is_digest(item.image_digest) else "",

@@ -19,7 +19,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.autoscaling import ScaleDecision
-from cube.model.cluster import TIME_OFF_MS, ClusterState, Job, JobVersion, Node
+from cube.model.cluster import TIME_OFF_MS, ClusterState, Forgotten, Job, JobVersion, Node
 from cube.model.cron_runs import CronState, Run
 from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
@@ -51,6 +51,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
     Failover: ("at_ms",),
+    Forgotten: ("at_ms",),
     HistoryEntry: ("at_ms",),
     Job: ("created_at_ms", "modified_at_ms"),
     JobVersion: ("created_at_ms",),
@@ -91,7 +92,7 @@ LOWER_BOUNDS: dict[type, tuple[str, ...]] = {Failover: ("good_until_ms",), Stand
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
-    Job: ("versions", "deployments", "cron"),
+    Job: ("versions", "deployments", "cron", "forgotten"),
     Repository: ("images",),
     Standby: ("copy",),
     Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),

@@ -22,6 +22,7 @@ from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.local_task import Cause, LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
 from cube.worker.core.step import StepContext
+from cube.worker.core.time_limits import recover_age
 
 # Fallback spec for a task whose real spec is unknown. Such a task is stopped with the stop signal
 # configured in its container.
@@ -91,16 +92,21 @@ def clear(local: LocalTask, found: Sequence[Observation]) -> None:
 
 
 def adopt(
-    local: LocalTask, found: Sequence[Observation], leader_now_ms: int, step: StepContext
+    local: LocalTask,
+    found: Sequence[Observation],
+    leader_now_ms: int,
+    step: StepContext,
+    wall_ms: int = 0,
 ) -> None:
     """Set the initial phase of a task, based on the containers or processes found on the host.
 
     A running attempt that is still wanted is left untouched, with the same attempt number and
-    handle.
+    handle. `wall_ms` is the time of the driver's listing, on the clock of its observations.
     """
     task = local.task
     assert task is not None
     assert local.phase is Phase.HELD
+    local.placed_ms = step.now_ms - max(0, leader_now_ms - task.created_at_ms)
     local.restarts_ms = restart_times(task, leader_now_ms, step.now_ms)
     _note_reported_failure(local, task, found, step)
     is_over = task.ended and not (task.state is TaskState.LOST and local.is_wanted)
@@ -113,6 +119,7 @@ def adopt(
     local.leftovers = [observation.attempt for observation in runs if observation is not subject]
     if subject is not None and subject.attempt >= local.attempt:
         local.attempt = subject.attempt
+        recover_age(local, subject, wall_ms, step.now_ms)
         on_running(local, subject, adopted_checks(local.group, task.health, step.now_ms))
         # If the driver reports more OOM kills than the cluster state records, the extra kills
         # happened long ago.

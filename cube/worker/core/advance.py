@@ -30,6 +30,7 @@ from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe,
 from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
 from cube.worker.core.step import StepContext
+from cube.worker.core.time_limits import exceeded
 
 # Value of Task.reason while a task waits for the node to obtain a lease. Only tasks that must stop
 # during a network partition need a lease.
@@ -57,8 +58,10 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
     """Advance the task once. Return True if its phase changed and it may be able to advance again."""
     if local.phase is Phase.HELD:
         return False
+    overdue = exceeded(local, step.now_ms)
     if local.operation:
-        if local.phase is Phase.PREPARING and not local.is_wanted and not local.is_cancelling:
+        is_pointless = overdue is not None or not local.is_wanted
+        if local.phase is Phase.PREPARING and is_pointless and not local.is_cancelling:
             local.is_cancelling = True
             step.instructions.append(Cancel(local.operation))
         return False
@@ -73,6 +76,9 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
     ):
         # Skip the shutdown delay: the task is now being removed, or its lease has run out.
         local.due_ms = None
+    if overdue is not None and not local.leftovers and local.phase is not Phase.FAILING:
+        fail_attempt(local, overdue, step, kill=False)
+        return True
     if _must_stop_for_hold(local, step):
         fail_attempt(local, HOLD, step, kill=False)
         return True

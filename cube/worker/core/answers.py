@@ -19,7 +19,15 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.worker.core.advance import on_prepared
-from cube.worker.core.endings import cause_of, conclude, end_message, fail_attempt, finish, settle
+from cube.worker.core.endings import (
+    cause_of,
+    code_after_stop,
+    conclude,
+    end_message,
+    fail_attempt,
+    finish,
+    settle,
+)
 from cube.worker.core.health import (
     POST_START,
     CheckState,
@@ -236,7 +244,7 @@ def _note_exit(local: LocalTask, observation: Observation) -> None:
     local.set_status(
         reason=local.view.reason,
         message=end_message(local, observation),
-        exit_code=observation.exit_code,
+        exit_code=code_after_stop(local, observation.exit_code),
         oom_killed=observation.oom_killed,
     )
 

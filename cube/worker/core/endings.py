@@ -17,6 +17,7 @@ from typing import assert_never
 
 import msgspec
 
+from cube.model.job import JobType
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import (
     INTERRUPTED,
@@ -32,6 +33,7 @@ from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
 from cube.worker.core.step import StepContext
+from cube.worker.core.time_limits import exceeded
 
 # The meaning of these exit codes in shells and in the container's init process. Other programs may
 # use them differently.
@@ -195,6 +197,10 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     assert not local.may_run
     local.cause = None
     local.is_hinted = False
+    if overdue := exceeded(local, step.now_ms):
+        cause = msgspec.structs.replace(overdue, exit_code=cause.exit_code)
+    if not cause.is_success:
+        cause = msgspec.structs.replace(cause, exit_code=code_after_stop(local, cause.exit_code))
     if cause.reason == HOLD.reason or (cause.reason in NO_FAILURES and is_on_hold(local, step)):
         # Drop the exit code. With code 0, the scheduler would take the task's work for finished.
         cause = HOLD
@@ -220,6 +226,8 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     verdict = after_end(
         policy, local.job_type, cause.is_success, len(local.restarts_ms), local.id, local.attempt
     )
+    if cause.reason == TaskReason.TIME_LIMIT:
+        verdict = Final(TaskState.FAILED)
     if verdict != Final(TaskState.COMPLETED):
         step.note_failure(local, local.attempt, cause)
     if isinstance(verdict, Final):
@@ -257,6 +265,26 @@ def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms:
         exit_code=cause.exit_code,
         oom_killed=cause.oom_killed,
     )
+
+
+def code_after_stop(local: LocalTask, code: int | None) -> int | None:
+    """Return the exit code to report for an attempt that did not end by itself.
+
+    Code 0 is dropped if it would claim that the task has done its work. The `stopping` state cannot
+    be relied on for that, because its report may be merged with the next one.
+    """
+    has_work = local.job_type in (JobType.BATCH, JobType.CRON) or local.group.one_shot
+    return None if has_work and code == 0 else code
+
+
+def why_stopping(local: LocalTask) -> str:
+    """Explain to the user of a command why the worker is stopping the command's task."""
+    if local.cause is not None:
+        return local.cause.message
+    if local.is_wanted:
+        return local.view.message or "its task has ended"
+    reason = "removed" if local.task is None else local.task.desired_reason.replace("_", " ")
+    return f"its task was stopped ({reason})"
 
 
 def settle(local: LocalTask) -> None:

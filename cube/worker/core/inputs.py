@@ -48,6 +48,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
     token: int
     observations: tuple[Observation, ...]
+    wall_ms: int = 0  # the node's wall clock, or 0 if it is unknown
 
 
 class Observed(msgspec.Struct, frozen=True):

@@ -79,6 +79,7 @@ class LocalTask:
     attempt: int
     view: TaskReport  # the task's status as it should appear in the state
     acknowledged: TaskReport
+    placed_ms: int = 0  # when the task was placed, on the monotonic clock; may be negative
     phase: Phase = Phase.HELD
     operation: int = 0
     is_cancelling: bool = False
@@ -176,7 +177,7 @@ class LocalTask:
             **changes,
         )
 
-    def next_due_ms(self, lease_due_ms: int | None = None) -> int | None:
+    def next_due_ms(self, *deadlines_ms: int | None) -> int | None:
         """Return the time at which the task next needs processing if no new input arrives.
 
         Return None if nothing is scheduled.
@@ -188,8 +189,7 @@ class LocalTask:
         ]
         if self.due_ms is not None and not self.operation:
             due.append(self.due_ms)
-        if lease_due_ms is not None:
-            due.append(lease_due_ms)
+        due += [at_ms for at_ms in deadlines_ms if at_ms is not None]
         if self.phase is Phase.RUNNING and (kills_ms := self.kills.due_ms(self.view.oom_kills)):
             due.append(kills_ms)
         return min(due, default=None)

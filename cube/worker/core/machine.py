@@ -25,6 +25,7 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.worker.core import inputs as i
+from cube.worker.core import time_limits
 from cube.worker.core.adopt import adopt, compare, local_of, stray_of
 from cube.worker.core.advance import advance
 from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
@@ -310,7 +311,7 @@ class Worker:
                 continue
             task_observations = by_task.pop(local.id, [])
             if local.phase is Phase.HELD:
-                adopt(local, task_observations, self._leader_now_ms, self._context)
+                adopt(local, task_observations, self._leader_now_ms, self._context, item.wall_ms)
             else:
                 compare(local, task_observations)
             self._touch(local.id)
@@ -462,7 +463,10 @@ class Worker:
             self._followers.pop(task_id, None)
             return
         self._outbox.mark(task_id)
-        due_ms = local.next_due_ms(self._context.lease.due_ms(local))
+        limit_ms = time_limits.deadline_ms(local)
+        if limit_ms is not None and limit_ms <= self._context.now_ms:
+            limit_ms = None  # the result of the operation in progress wakes the task
+        due_ms = local.next_due_ms(self._context.lease.due_ms(local), limit_ms)
         if due_ms is not None and (local.armed_ms is None or due_ms < local.armed_ms):
             local.armed_ms = due_ms
             heapq.heappush(self._timers, (due_ms, task_id))

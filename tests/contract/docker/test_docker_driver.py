@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -577,3 +579,23 @@ async def test_duration_of_docker_api_call_is_reported_with_name_of_operation(
         await engine.close()
     assert reported[-1][0] == "list"  # The initial ping is also reported, so check the last entry.
     assert 0 < reported[-1][1] < 60
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can see the engine's log files")
+async def test_log_says_when_rotation_may_have_deleted_wanted_output(rig: DockerRig) -> None:
+    small = DockerRig(rig.host, DockerSettings(host=rig.host, log_file_bytes=4096))
+    await small.open()
+    try:
+        for lines, is_rotated in ((5, False), (500, True)):
+            launch = shell(small.launch(new_task_id()), f"seq {lines}")
+            await run(small, launch)
+            await ended(small, launch.task_id)
+            read = partial(
+                small.driver.logs, launch.task_id, streams=("stdout",), tail=None, follow=False
+            )
+            first, *rest = [chunk async for chunk in read(since_ms=0)]
+            assert bool(first.deleted_until_ms) == is_rotated
+            since_ms = (first, *rest)[-1].at_ms
+            assert not any([chunk.deleted_until_ms async for chunk in read(since_ms=since_ms)])
+    finally:
+        await small.close()

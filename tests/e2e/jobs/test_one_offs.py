@@ -6,7 +6,9 @@ import contextlib
 import fcntl
 import os
 import pty
+import select
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -48,12 +50,15 @@ command = ["echo", "default"]
 env = { VIA = "entrypoint", PASSWORD = { secret = "tools-password" } }
 """
 WAITS = ("sh", "-c", "echo ready; exec sleep 7654321")
+OBEYS = ("sh", "-c", "trap 'exit 0' TERM; echo ready; sleep 7654321 & wait")
 
 
 @contextlib.contextmanager
-def client(cluster: TestCluster, at: Node, *words: str, **streams: Any) -> Iterator[Any]:
-    """Run `cube task run` in the background."""
-    command = [sys.executable, "-m", "cube", "--addr", at.address, "task", "run", *words]
+def client(
+    cluster: TestCluster, at: Node, *words: str, verb: str = "task run", **streams: Any
+) -> Iterator[Any]:
+    """Run `cube task run` or `cube exec` in the background."""
+    command = [sys.executable, "-m", "cube", "--addr", at.address, *verb.split(), *words]
     env = {**os.environ, "PYTHONPATH": str(ROOT), "CUBE_DATA_DIR": str(at.trusted)}
     env = {key: value for key, value in env.items() if key not in ("LINES", "COLUMNS")}
     streams = streams or {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -156,3 +161,75 @@ def test_container_has_the_groups_surroundings_and_never_outlives_its_client(
     wait_for("it is not restarted", lambda: node.get(f"/v1/tasks/{name}")["state"] == "failed")
     cluster.cube("rm", job, "--yes")
     wait_for("no container is left", lambda: not engine.containers(all=True, filters=ours))
+
+
+IDLE = """
+name = "{job}"
+type = "service"
+[groups.app]
+command = ["sleep", "1234567"]
+stop_timeout = "1s"
+update.min_healthy = "0s"
+{driver}
+"""
+DRIVER_KEYS = {
+    "docker": 'image = "busybox"\nmounts = [{{ type = "volume", source = "{job}", target = "/data" }}]',
+    "process": 'driver = "process"',
+}
+
+
+@pytest.mark.docker
+@pytest.mark.parametrize("driver", ["docker", "process"])
+def test_interrupted_command_neither_succeeds_nor_sees_the_end_of_its_input(
+    docker_cluster: TestCluster, engine: docker.APIClient, driver: str
+) -> None:
+    cluster, job = docker_cluster, f"cut-{uuid.uuid4().hex[:8]}"
+    cluster.form(1)
+    [node], app = cluster.nodes, f"{job}/app"
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+    keys = DRIVER_KEYS[driver].format(job=job)
+    cluster.run("-", stdin=IDLE.format(job=job, driver=keys).encode())
+    # Process tasks may have separate accounts, so they leave their evidence on the network.
+    with socket.create_server(("127.0.0.1", 0)) as evidence:
+        port = evidence.getsockname()[1]
+        commit = "touch /data/committed" if driver == "docker" else f": >/dev/tcp/127.0.0.1/{port}"
+        shell = "sh" if driver == "docker" else "bash"
+        words = (app, "--", shell, "-c", f"trap '' TERM HUP; (cat && {commit}); exit # {job}")
+        for victim in ("client", "agent"):
+            with (
+                client(cluster, node, *words) as one_off,
+                client(cluster, node, *words, verb="exec") as exec_,
+            ):
+                for process in (one_off, exec_):
+                    process.stdin.write(b"half\n")
+                    process.stdin.flush()
+                    assert process.stdout.readline() == b"half\n"
+                if victim == "agent":
+                    node.kill()
+                    assert one_off.wait(WAIT_S) != 0 and exec_.wait(WAIT_S) != 0
+                    cluster.wait_ready(cluster.start(node))
+            wait_for("the commands are gone", lambda: not is_running(words[-1]))
+            assert not select.select([evidence], [], [], 0)[0], victim
+            cluster.cube("exec", app, "--", "test", "!", "-e", "/data/committed")
+
+    late = cluster.cube("task", "run", "--time-limit", "3s", app, "--", *OBEYS, code=None)
+    assert late.returncode != 0 and "exceeded its time limit of 3s" in late.stderr
+    if driver == "docker":
+        with client(cluster, node, app, "--", *OBEYS) as process:
+            assert process.stdout.readline() == b"ready\n"
+            [newest] = engine.containers(limit=1, filters={"label": f"cube.job={job}"})
+            engine.stop(newest)
+            assert process.wait(WAIT_S) == 1
+    with (
+        client(cluster, node, app, "--", *OBEYS) as one_off,
+        client(cluster, node, app, "--", *OBEYS, verb="exec") as exec_,
+    ):
+        assert one_off.stdout.readline() == exec_.stdout.readline() == b"ready\n"
+        cluster.cube("stop", job)
+        assert (one_off.wait(WAIT_S), exec_.wait(WAIT_S)) == (1, 1)
+    cluster.cube("rm", job, "--yes", "--purge")
+
+
+def is_running(script: str) -> bool:
+    commands = (one.info["cmdline"] for one in psutil.process_iter(["cmdline"]))
+    return any(script in (command or ()) for command in commands)

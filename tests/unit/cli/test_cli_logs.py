@@ -19,7 +19,7 @@ from cube.model.security.trust import TokenRole
 from tests.fakes.failures import failure
 from tests.fakes.served import Served, served
 from tests.support import command_line
-from tests.support.builders import START_MS, job_spec
+from tests.support.builders import START_MS, TERM, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
@@ -212,3 +212,41 @@ async def test_crash_of_a_forgotten_task_is_found_with_ps_and_logs() -> None:
         rows = [row.split() for row in listed.out.splitlines() if "exited with code 3" in row]
         assert [row[3] for row in rows] == ["1", "2", "3", "10"]
         assert "10 failed attempts" in listed.err
+
+
+async def test_logs_of_a_period_include_replaced_tasks_and_say_when_some_were_forgotten() -> None:
+    async with two_nodes() as (api, _):
+        [db, first] = api.world.running(job_spec(db={}, web={}))
+        api.world.report(first, TaskState.COMPLETED, released=True)
+        api.world.do(c.RestartJob("shop"))
+        api.world.assign("shop", "web", [0])
+        api.local_tasks.chunks = [LogChunk("stdout", b"a\n", START_MS)]
+        assert len((await logs(api, "shop/web")).splitlines()) == 1
+        for words in ("shop/web --since 1", "shop/web --all", "shop.web.0 --all"):
+            code, out, err = await command_line.cube(api, f"logs {words}")
+            assert (code, len(out.splitlines()), err) == (0, 2, ""), words
+
+        api.world.do(c.ApplyPlan(TERM, "", reaps=(first.id,)))
+        later = api.world.state.now_ms // 1000 + 1
+        for words, is_partial in {
+            "shop --since 1": True,
+            "shop/web --all": True,
+            f"shop --since {later}": False,
+            f"shop/{db.group} --since 1": False,
+            "shop": False,
+        }.items():
+            code, out, err = await command_line.cube(api, f"logs {words}")
+            assert (code, "older tasks of shop are no longer kept" in err) == (0, is_partial), words
+
+
+async def test_logs_mark_the_place_of_output_that_was_rotated_away() -> None:
+    async with served() as api:
+        api.world.running(job_spec())
+        api.local_tasks.chunks = [
+            LogChunk("stdout", b"", deleted_until_ms=START_MS),
+            LogChunk("stdout", b"a\n", START_MS),
+        ]
+        for name in ("shop", "shop.web.0"):
+            notice, line = (await logs(api, name, "--all")).splitlines()
+            assert "-- cube: output from before 2023-11-14T22:13:20.000Z may be missing" in notice
+            assert line.endswith("a")

@@ -36,6 +36,7 @@ links = ["c:d"]
 templates = true
 internal = true
 disposable = true
+time_limit = "1h"
 ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
   { type = "volume", source = "data", target = "/h", subpath = "h" },
@@ -137,6 +138,7 @@ CONFLICTING_KEYS = (
     "#[cron]",
     "#[groups.web.autoscale]",
     "#lost_after",
+    "#time_limit",
     "#everywhere",
     "#name",
     "#address",
@@ -174,6 +176,9 @@ def test_full_job_template_stays_valid_when_any_key_is_uncommented(driver: Drive
                 needs = "#on_partition" if lines[number].startswith("#lost_after") else "#-"
                 if lines[number].startswith("#depends_on_started"):
                     needs = "#depends_on ="
+                if lines[number].startswith("#time_limit"):
+                    with_keys([line.replace('"service"', '"batch"') for line in lines], [number])
+                    continue
                 with_keys(
                     lines, [number, *(index for index in keys if lines[index].startswith(needs))]
                 )

@@ -6,7 +6,9 @@ import pytest
 
 from cube.model.autoscaling import Autoscale, CpuSample, ScaleReason
 from cube.model.ids import TaskId
-from cube.scheduler.autoscale import Load, rates, recommend
+from cube.model.lifecycle import Health
+from cube.scheduler.autoscale import Load, is_warm, rates, recommend
+from tests.support.builders import World, job_spec
 
 MISSING, UNREADY = "missing", "unready"
 
@@ -69,3 +71,23 @@ def test_restart_or_clock_jump_gives_no_figure(
     id_ = TaskId("t")
     before, after = CpuSample(id_, 1, 10_000, 1_000), CpuSample(id_, attempt, at_ms, cpu_ms)
     assert rates({id_: before}, {id_: after}).get(id_) == milli
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_measured"),
+    [
+        ([(1, Health.UNHEALTHY, "unhealthy")], False),
+        ([(1, Health.HEALTHY, ""), (1, Health.UNHEALTHY, "unhealthy")], True),
+        ([(1, Health.HEALTHY, ""), (2, Health.UNKNOWN, "")], False),
+        ([(1, Health.HEALTHY, ""), (2, Health.UNKNOWN, "check_failing")], True),
+    ],
+)
+def test_young_task_that_fails_its_check_is_measured_only_if_it_was_healthy_before(
+    reports: list[tuple[int, Health, str]], is_measured: bool
+) -> None:
+    world, spec = World(), job_spec(web={"checks": [{"type": "exec", "command": ["true"]}]})
+    world.submit(spec)
+    [task] = world.assign("shop", "web", [0])
+    for attempt, health, reason in reports:
+        task = world.report(task, "running", attempt, health=health, reason=reason)
+    assert is_warm(spec.groups["web"], task, world.state.now_ms + 60_000) is is_measured

@@ -44,7 +44,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
-        """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
+        """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms time_limit_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
         network_aliases links templates ingress_image_port ingress_tls middlewares autoscale disposable""",

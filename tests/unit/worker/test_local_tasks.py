@@ -110,3 +110,12 @@ async def test_exec_waits_until_a_frozen_task_is_thawed() -> None:
     tasks = DriverTasks({task.driver: make_driver(Driver)}, FakeClock())
     async with tasks.exec(task, ORDER, CALLER):
         assert not refusals
+
+
+async def test_log_of_a_finished_task_says_so_if_its_output_was_pruned() -> None:
+    world = World()
+    [task] = world.running(job_spec())
+    task = world.report(task, "completed", released=True)
+    tasks = DriverTasks({task.driver: make_driver(FakeDriver)}, FakeClock())
+    chunks = tasks.logs(task, streams=("stdout",), tail=None, since_ms=0, follow=False)
+    assert [chunk.deleted_until_ms async for chunk in chunks] == [task.finished_at_ms]

@@ -23,7 +23,7 @@ from cube.api.streams import access_problem, client_is_gone, is_still_authorised
 from cube.api.websockets import CLOSE_TIMEOUT_S, Socket, accept, connect, receive, until_one_ends
 from cube.model.cluster import Node
 from cube.model.errors import CubeError
-from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.lifecycle import NodeStatus
 from cube.model.sessions import (
     STREAM_BYTES,
     ExecCaller,
@@ -45,7 +45,8 @@ async def open_exec(call: Call) -> web.StreamResponse:
     Send an ExecOrder as a text message, then send input as binary messages. To resize the terminal
     or end the input, send a ToCommand as a text message. Output arrives as binary messages, whose
     first byte is 1 for stdout or 2 for stderr. FromCommand text messages report that the command
-    has started and how it exited.
+    has started and how it exited. A command that was interrupted ends with a problem instead of an
+    exit code.
     """
     if call.request.headers.get("Upgrade", "").lower() != "websocket":
         raise Problem(
@@ -198,8 +199,6 @@ async def _pump_output(
     now = call.api.cluster.state().tasks.get(task.id)
     is_over = now is None or now.ended or now.attempt != task.attempt
     reason = "the task has finished" if code is None or (is_over and not is_attached) else ""
-    if is_attached and now is not None and now.desired is not Desired.RUN:
-        reason = f"the command was stopped ({now.desired_reason.replace('_', ' ')})"
     await _send(socket, FromCommand(ended=True, exit_code=code, reason=reason))
 
 

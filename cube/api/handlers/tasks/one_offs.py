@@ -7,14 +7,15 @@ from typing import Annotated
 import msgspec
 
 from cube.api import render_tasks
-from cube.api.bodies import read_json, within
+from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem, did_you_mean
+from cube.api.errors import Problem, did_you_mean, invalid
 from cube.api.lookup import find_job, shown
 from cube.model import commands
 from cube.model.ids import TaskIds
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, COUNT_MAX, DriverName, GroupSpec
 from cube.model.outcome import RunStarted
+from cube.model.units import parse_duration_ms
 from cube.model.views.tasks import TaskView
 from cube.scheduler.one_offs import node_for
 
@@ -23,6 +24,7 @@ class OneOffBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A one-off command. An empty `command` or `entrypoint` means the group's own.
 
     `slot` selects whose volumes are mounted. The entrypoint `[""]` removes the image's entrypoint.
+    Without a `time_limit`, the group's limit applies.
     """
 
     group: str
@@ -30,6 +32,7 @@ class OneOffBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     entrypoint: tuple[str, ...] = ()
     slot: Annotated[int, within(0, COUNT_MAX)] = 0
     attach: bool = False
+    time_limit: Duration | None = None
 
 
 async def start_one_off(call: Call) -> Reply[TaskView]:
@@ -59,6 +62,7 @@ async def start_one_off(call: Call) -> Reply[TaskView]:
         command=body.command,
         entrypoint=body.entrypoint,
         is_attached=body.attach,
+        time_limit_ms=_time_limit_ms(body.time_limit),
     )
     outcome = (await call.propose(order, data)).outcome
     assert isinstance(outcome, RunStarted), outcome
@@ -69,6 +73,13 @@ async def start_one_off(call: Call) -> Reply[TaskView]:
         )
         return call.json(view, status=201)
     raise Problem("refused", "the command was started earlier, and its task has been removed")
+
+
+def _time_limit_ms(given: Duration | None) -> int:
+    try:
+        return 0 if given is None else parse_duration_ms(given)
+    except ValueError as error:
+        raise invalid("time_limit", str(error)) from None
 
 
 def _check(body: OneOffBody, group: GroupSpec, count: int) -> None:

@@ -150,18 +150,22 @@ export function followEvents(last, onEvent, onState) {
 
 // Call onLine with { at, task, node, stream, text }. `path` is a job's log URL, or a task's with format=json.
 export function followLogs(path, onLine) {
-  let latest = "";
+  let [latest, isBroken] = ["", false];
   return follow(async (signal, onAlive) => {
     const since = latest && encodeURIComponent(new Date(Date.parse(latest) + 1).toISOString());
     for await (const line of linesOf(await ask(`${path}${path.includes("?") ? "&" : "?"}follow=1&${since ? `since=${since}&tail=5000` : "tail=300"}`, { signal }))) {
       onAlive();
+      isBroken = false;
       if (!line) continue;
       const found = JSON.parse(line);
       if (found.at > latest) latest = found.at;
       onLine(found);
     }
     return OVER; // the task finished or the job was removed; a broken connection throws instead
-  }, (problem) => isFinal(problem) && onLine({ at: "", task: "", stream: "cube", text: problem.message }));
+  }, (problem) => {
+    if (isFinal(problem) || !isBroken) onLine({ at: "", task: "", stream: "cube", text: isFinal(problem) ? problem.message : "The log was interrupted, so lines may be missing here. Reconnecting…" });
+    isBroken = true;
+  });
 }
 
 // Fetch the whole stored log as readable text for download.
@@ -169,8 +173,8 @@ export async function wholeLog(path) {
   const found = [];
   for await (const line of linesOf(await ask(`${path}${path.includes("?") ? "&" : "?"}tail=all`))) {
     if (!line) continue;
-    const { at, task, text } = JSON.parse(line);
-    found.push(`${at ?? "-"} ${task} ${text}\n`);
+    const { at, task, node, stream, text } = JSON.parse(line);
+    found.push(`${at ?? "-"} ${task || node || "-"} ${stream === "cube" ? `-- cube: ${text} --` : text}\n`);
   }
   return new Blob(found, { type: "text/plain" });
 }

@@ -203,6 +203,9 @@ def _transfer(
         raise CommandError(
             FAILED, f"{getattr(local_error, 'filename', '') or 'this machine'}: {local_error}"
         )
+    if code is None:
+        why = f"{remote.task} has ended or lost its engine, so files may be missing or truncated"
+        raise CommandError(FAILED, "the copy was interrupted", why, f"cube why {remote.task}")
     return counts
 
 

@@ -19,6 +19,7 @@ from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, cle
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import note
 from cube.client.client import Client
+from cube.client.errors import InputUnreadable
 from cube.model.sessions import COLUMNS_DEFAULT, ROWS_DEFAULT, ExecOrder
 
 if TYPE_CHECKING:
@@ -118,7 +119,12 @@ def converse(conversation: ExecSession, order: ExecOrder, no_stdin: bool) -> int
             if not order.attach:
                 on_start()
             conversation.on_start = on_start if order.attach else None
-            ended = conversation.run(stdin, outs, wake, on_wake)
+            try:
+                ended = conversation.run(stdin, outs, wake, on_wake)
+            except InputUnreadable as error:
+                what = "cannot read standard input, so the command was stopped"
+                hint = "--no-stdin, if the command needs no input"
+                raise CommandError(FAILED, what, str(error).lower(), hint) from None
     reason = ended.reason[:REASON_CHARS_MAX]
     if ended.exit_code is None:
         raise CommandError(FAILED, "the command's exit code is unknown", reason)

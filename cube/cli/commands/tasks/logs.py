@@ -58,7 +58,7 @@ class Wanted(msgspec.Struct, frozen=True):
     type=Count(0),
     help=f"Number of past lines of each task (default: {TAIL_DEFAULT}; all with --since or --failed).",
 )
-@click.option("--all", "all_", is_flag=True, help="Print all stored lines.")
+@click.option("--all", "all_", is_flag=True, help="Print all stored lines, also of replaced tasks.")
 @click.option(
     "--version", metavar="N", help="Tasks of this version of the job, including finished ones."
 )
@@ -66,7 +66,7 @@ class Wanted(msgspec.Struct, frozen=True):
     "--since",
     metavar="TIME",
     default="",
-    help="Only lines newer than this, e.g. 24h, including those of failed attempts.",
+    help="Only lines newer than this, e.g. 24h, also of replaced tasks and failed attempts.",
 )
 @click.option("--failed", is_flag=True, help="Only failed attempts, also of earlier versions.")
 @click.option("-t", "--timestamps", is_flag=True, help="Show when each line was printed.")
@@ -94,6 +94,7 @@ def logs(
     """Print the output of a task, or of all tasks of a job or group, merged by time."""
     if failed and follow:
         raise CommandError(USAGE, "--failed cannot be followed", hint=f"cube logs {name} --failed")
+    with_replaced = all_ or bool(since)
     if tail is None:
         tail, all_ = TAIL_DEFAULT, all_ or failed or bool(since)
     client = settings.client
@@ -107,7 +108,8 @@ def logs(
     is_single_task = selector.task_id is not None or (selector.slot is not None and version is None)
     printer = _Printer(settings, timestamps, not (no_prefix or is_single_task), raw)
     has_failures = failed or (bool(since) and selector.task_id is None)
-    if is_single_task and not (follow or has_failures or printer.changes_lines):
+    is_merged = has_failures or (with_replaced and selector.task_id is None and len(tasks) > 1)
+    if is_single_task and not (follow or is_merged or printer.changes_lines):
         # The output needs no merging or formatting, so copy it directly, which is faster.
         newest = max(reversed(tasks), key=lambda task: task.created_at or "")
         streams = (stream,) if stream else ()
@@ -123,7 +125,7 @@ def logs(
         batches = client.task_log_lines(selector.task_id, follow=follow, **filters)
     else:
         filters |= {"tail": "all", "task_tail": "" if all_ else str(tail)}
-        filters |= _task_filters(selector, tasks)
+        filters |= _task_filters(selector, [] if with_replaced else tasks)
         filters |= {"failed": "only", "failure": selector.task_id or ""} if failed else {}
         batches = client.job_log_lines(selector.job, follow=follow, **filters)
     _print(batches, printer, follow)
@@ -162,7 +164,10 @@ def _tasks_of(client: Client, selector: Wanted) -> list[TaskView]:
 
 
 def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
-    """Return the query parameters that select the same tasks again after a reconnect."""
+    """Return the query parameters that select the same tasks again after a reconnect.
+
+    Without `tasks`, replaced tasks are selected too.
+    """
     filters = {"group": selector.group or ""}
     if selector.slot is not None:
         filters["slot"] = str(selector.slot)
@@ -177,16 +182,16 @@ def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
 def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) -> None:
     """Print task output to stdout and notices about nodes to stderr.
 
-    Exit with code FAILED if any output is missing. In follow mode, the agent is responsible for
-    retrying requests to a failing node.
+    Exit with code FAILED if any output is missing that a later request might return. In follow
+    mode, the agent is responsible for retrying requests to a failing node.
     """
     is_incomplete = False
     try:
         for lines in batches:
             printer.show([line for line in lines if line.task])
             for notice in (line for line in lines if not line.task):
-                note(clean(f"cube: {notice.node}: {notice.text}"))
-                is_incomplete = not follow
+                note(clean(": ".join(filter(None, ("cube", notice.node, notice.text)))))
+                is_incomplete |= not (follow or notice.expired)
     except ClientError as error:
         if is_refusal(error):
             raise

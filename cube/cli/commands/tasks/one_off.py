@@ -24,6 +24,7 @@ from cube.client.errors import ClientError
 @click.option(
     "--slot", type=click.IntRange(0), default=0, metavar="N", help="Use the volumes of this slot."
 )
+@click.option("--time-limit", metavar="TIME", help="Stop the command after this time, such as 10m.")
 @click.option("--rm", is_flag=True, hidden=True, expose_value=False, help="Always in effect.")
 @session_options
 @click.argument("name", metavar="JOB/GROUP")
@@ -33,6 +34,7 @@ def task_run(
     detach: bool,
     entrypoint: str | None,
     slot: int,
+    time_limit: str | None,
     is_terminal: bool | None,
     no_stdin: bool,
     name: str,
@@ -42,7 +44,8 @@ def task_run(
 
     The task has the group's image, environment, secrets, volumes and networks, but receives no
     traffic. Standard input and the exit code are passed through, and the task is removed when the
-    command exits or you disconnect. Without a command, the group's own command runs.
+    command exits or you disconnect. Without a command, the group's own command runs. If the command is
+    interrupted, the exit code is never 0.
     """
     if detach and is_terminal:
         raise CommandError(USAGE, "a detached command has no terminal", hint="leave out --tty")
@@ -51,7 +54,13 @@ def task_run(
     job, group = _group_of(client, name)
     # The command of an attached task travels only in its session, so its arguments are not stored.
     task = client.start_one_off(
-        job, group, argv if detach else (), _split(entrypoint), slot=slot, attach=not detach
+        job,
+        group,
+        argv if detach else (),
+        _split(entrypoint),
+        slot=slot,
+        attach=not detach,
+        time_limit=time_limit,
     )
     if detach:
         print_json_result(settings, task)

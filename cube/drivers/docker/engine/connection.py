@@ -172,6 +172,9 @@ class Connection:
         self._writer.write(data)
         await self._writer.drain()
 
+    def fileno(self) -> int:
+        return int(self._writer.get_extra_info("socket").fileno())
+
     def write_eof(self) -> None:
         """Close the sending half of the connection. Reading is still possible."""
         self._writer.write_eof()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+from typing import Any
 
 READ_BYTES = 64 * 1024
 
@@ -103,6 +104,9 @@ class TlsStream:
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
+
+    def get_extra_info(self, name: str) -> Any:
+        return self._writer.get_extra_info(name)
 
     def close(self) -> None:
         self._writer.close()

@@ -7,16 +7,21 @@ import json
 import os
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 
 from cube.api.security.auth import Access
 from cube.cli.commands.tasks.top import Row, sorted_rows
+from cube.cli.files.task_files import run_order
+from cube.client.client import Client
+from cube.client.errors import InputUnreadable
 from cube.model.errors import DriverFailed
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.trust import TokenRole
+from cube.model.sessions import ExecOrder
 from cube.ports.cluster import PastStats
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
@@ -214,3 +219,25 @@ async def test_request_for_a_task_that_just_exited_returns_409_not_502() -> None
         ):
             problem = await api.problem(method, f"/v1/tasks/{task.name}/{verb}", 409, **sent)
             assert (problem["code"], problem["detail"]) == ("refused", message)
+
+
+async def test_copy_fails_if_its_exit_code_is_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cube.cli.commands.tasks.cp.run_order", lambda *_: None)
+    (tmp_path / "file").write_text("data")
+    async with served() as api:
+        api.world.running(job_spec())
+        code, _, err = await cube(api, "cp", "--yes", str(tmp_path / "file"), "shop.web.0:/srv/")
+    assert code == 1 and "the copy was interrupted" in err
+
+
+async def test_unreadable_input_is_not_passed_on_as_the_end_of_the_input(tmp_path: Path) -> None:
+    directory = os.open(tmp_path, os.O_RDONLY)  # reading it fails with EISDIR
+    async with served() as api:
+        [task] = api.world.running(job_spec())
+        client = Client([api.address])
+        order = ExecOrder(argv=("copy",))
+        with pytest.raises(InputUnreadable):
+            await asyncio.to_thread(run_order, client, task.id, order, directory, None, None)
+    os.close(directory)

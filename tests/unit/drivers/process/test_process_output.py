@@ -224,3 +224,17 @@ def test_reading_many_small_log_chunks_uses_bounded_memory(tmp_path: Path) -> No
         tracemalloc.stop()
     assert count == 40_000
     assert peak < 1 << 20  # Loading every chunk at once would use three times as much memory.
+
+
+@pytest.mark.parametrize(
+    ("segments", "since_ms", "until_ms"),
+    [(2, 0, 0), (3, 0, 2_000), (3, 1_500, 2_000), (3, 2_000, 0)],
+)
+def test_reader_announces_rotation_only_if_wanted_output_may_be_gone(
+    tmp_path: Path, segments: int, since_ms: int, until_ms: int
+) -> None:
+    out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
+    for number in range(1, segments + 1):
+        out.write(b"a" * SEGMENT, number * 1_000)
+    reader = LogReader(tmp_path, ("stdout",), tail=None, since_ms=since_ms)
+    assert reader.read(100)[0].deleted_until_ms == until_ms

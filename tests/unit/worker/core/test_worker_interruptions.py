@@ -10,6 +10,7 @@ from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import INTERRUPTED, TaskState
 from cube.model.reasons import with_exit_code
+from cube.scheduler.restart import completed_by_itself, retry_at_ms
 from cube.worker.core.adopt import local_of
 from cube.worker.core.endings import cause_of
 from cube.worker.core.inputs import AssignedTask
@@ -179,3 +180,56 @@ def test_only_exit_codes_in_the_signal_range_are_reported_as_signals(
 def test_exit_code_1_is_appended_to_a_message_that_mentions_port_8001() -> None:
     assert with_exit_code("failed: port 8001", 1, "") == "failed: port 8001 (exit code 1)"
     assert with_exit_code("exited with code 255", 255, "") == "exited with code 255"
+
+
+def test_batch_task_that_obeys_its_stop_signal_with_code_0_has_not_done_its_work() -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(type=JobType.BATCH, env={"FAKE_IGNORE_SIGTERM": "1"})
+        await world.until_state(id_, S.RUNNING)
+        world.stop(id_, "drain")
+        await world.pass_ms(10)
+        world.host.end(NODE, id_, 0, 0)
+        task = await world.until_state(id_, S.COMPLETED)
+        assert S.STOPPING not in [entry.state for entry in task.history], "the reports were merged"
+        assert not completed_by_itself(task)
+
+    in_world(scenario, WorkerSettings(report_delay_ms=500))
+
+
+@pytest.mark.parametrize("event", ["nothing", "agent restart", "crash", "interruption"])
+def test_task_fails_for_good_at_its_time_limit_whatever_happened_before(event: str) -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(type=JobType.BATCH, time_limit_ms=600_000)
+        await world.until_state(id_, S.RUNNING)
+        await world.pass_ms(400_000)
+        if event == "agent restart":
+            await world.restart_agent()
+        elif event != "nothing":
+            world.host.end(NODE, id_, 1, 0, interrupted=STOPPED * (event == "interruption"))
+        await world.pass_ms(195_000)
+        assert world.task(id_).state is S.RUNNING
+        await world.pass_ms(10_000)
+        task = world.task(id_)
+        assert (task.state, task.message) == (S.FAILED, "exceeded its time limit of 10m")
+        group = world.states.state.group_of(task)
+        assert group is not None and retry_at_ms(group, task) is None
+
+    in_world(scenario, EXACT)
+
+
+@pytest.mark.parametrize(("took_ms", "state"), [(50_000, S.COMPLETED), (70_000, S.FAILED)])
+def test_task_that_exits_while_its_agent_is_down_is_judged_by_the_time_that_it_took(
+    took_ms: int, state: TaskState
+) -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(type=JobType.BATCH, time_limit_ms=60_000)
+        await world.until_state(id_, S.RUNNING)
+        await world.kill_agent()
+        await world.pass_ms(took_ms)
+        world.host.end(NODE, id_, 0, VirtualClock().now_ms())
+        await world.pass_ms(100_000)
+        world.start_agent()
+        task = await world.until_state(id_, state)
+        assert task.exit_code == (0 if state is S.COMPLETED else None)
+
+    in_world(scenario, EXACT)
