@@ -26,17 +26,18 @@ PROGRAMS = ("dockerd", "busybox", "nft", "iptables", "conntrack", "wg", "wiregua
 class HostsWithEngines(Hosts):
     """Simulated hosts that each have a Docker Engine with the busybox image.
 
-    Commands that run on a host find its engine through DOCKER_HOST.
+    Commands that run on a host find its engine through DOCKER_HOST. `args` are passed on to
+    scripts/test-engine for the first start.
     """
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, *args: str) -> None:
         self._homes = Path(
             tempfile.mkdtemp(prefix="engines-")
         )  # tmp_path is too long for a socket path
         super().__init__(count)
         try:
             for number in range(1, count + 1):
-                self.start_engine(number)
+                self.start_engine(number, *args)
                 _script(["scripts/tools/busybox-image", "--host", self.engine(number)])
         except BaseException:
             self.close()
@@ -44,6 +45,12 @@ class HostsWithEngines(Hosts):
 
     def engine(self, number: int) -> str:
         return f"unix://{self._home(number)}/docker.sock"
+
+    def engine_data(self, number: int) -> Path:
+        return self._home(number) / "data"
+
+    def engine_pid(self, number: int) -> int:
+        return int((self._home(number) / "docker.pid").read_text())
 
     def _home(self, number: int) -> Path:
         return self._homes / str(number)
@@ -55,7 +62,7 @@ class HostsWithEngines(Hosts):
 
     def kill_engine(self, number: int, sent: signal.Signals = signal.SIGKILL) -> None:
         """Kill the host's Docker Engine but leave its containers running."""
-        pid = int((self._home(number) / "docker.pid").read_text())
+        pid = self.engine_pid(number)
         os.kill(pid, sent)
         wait_for("the engine has ended", lambda: not Path(f"/proc/{pid}").exists())
 
@@ -67,7 +74,7 @@ class HostsWithEngines(Hosts):
     def add_volumes_disk(self, number: int, megabytes: int) -> Disk:
         """Put the host's Docker volumes on a new disk, which close() removes."""
         self.kill_engine(number)
-        path = self._home(number) / "data" / "volumes"
+        path = self.engine_data(number) / "volumes"
         shutil.rmtree(path)
         disk = Disk(path, megabytes)
         (path / "lost+found").rmdir()  # the engine would take it for a volume
