@@ -22,15 +22,27 @@ from tests.faults.observer import judge
 from tests.faults.outages import DISK_MIB, LEAK_FILE, Stage, disk_of
 
 INODES = 1_000_000
+CRASH_SHARE = 0.6  # of the faults that tasks would otherwise outlive
 Event = Callable[[Stage], contextlib.AbstractContextManager[None]]
 
 
-def _crash_tasks(stage: Stage) -> None:
-    """Kill the victim's tasks, so that they need whatever the fault has taken away."""
+def _task_pids(stage: Stage) -> list[int]:
     with connect(stage.hosts.engine(stage.victim.number)) as client:
-        for container in stage.containers(stage.victim):
-            with contextlib.suppress(docker.errors.APIError):  # it has just ended
-                client.kill(container)
+        found = map(client.inspect_container, stage.containers(stage.victim))
+        return [one["State"]["Pid"] for one in found if one["State"]["Pid"]]
+
+
+def _crash(pids: list[int]) -> None:
+    """Kill tasks, so that they need whatever the fault has taken away."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def _maybe_crash(stage: Stage, pids: list[int]) -> None:
+    if pids and stage.rng.random() < CRASH_SHARE:
+        stage.story.append("its tasks crash")
+        _crash(pids)
 
 
 @contextlib.contextmanager
@@ -53,14 +65,17 @@ def engine(stage: Stage) -> Iterator[None]:
     number, hosts = stage.victim.number, stage.hosts
     how = stage.rng.choice((signal.SIGTERM, signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP))
     stage.story.append(how.name)
+    pids = [] if how is signal.SIGTERM else _task_pids(stage)
     if how is signal.SIGSTOP:
         os.kill(hosts.engine_pid(number), how)
         try:
+            _maybe_crash(stage, pids)
             yield
         finally:
             os.kill(hosts.engine_pid(number), signal.SIGCONT)
     else:
         hosts.kill_engine(number, how)
+        _maybe_crash(stage, pids)
         yield
         hosts.start_engine(number, "--no-live-restore")
 
@@ -70,6 +85,7 @@ def agent(stage: Stage) -> Iterator[None]:
     how = stage.rng.choice((signal.SIGKILL, signal.SIGSTOP))
     stage.story.append(how.name)
     stage.victim.signal(how)
+    _maybe_crash(stage, _task_pids(stage))
     yield
     if how is signal.SIGSTOP:
         stage.victim.signal(signal.SIGCONT)
@@ -91,7 +107,7 @@ def _exhausted(stage: Stage, option: Callable[[os.statvfs_result], str]) -> Iter
     for path in paths:
         # This fails if a file has grown in the meantime.
         assert any(remount(path, option(os.statvfs(path))) == 0 for _ in range(10))
-    _crash_tasks(stage)
+    _crash(_task_pids(stage))
     yield
     for path in paths:
         assert remount(path, f"size={DISK_MIB}m,nr_inodes={INODES}") == 0
@@ -120,7 +136,7 @@ def memory(stage: Stage) -> Iterator[None]:
                     client.put_archive(container, "/", packed.getvalue())
 
     write_leak_files(b"1")
-    _crash_tasks(stage)
+    _crash(_task_pids(stage))
     yield
     write_leak_files(b"")
 

@@ -62,7 +62,10 @@ _SERVICE_KEYS: dict[str, Json] = {
     "local": {"image": "local", "pull_policy": "never"},  # only one engine has the image
     "pushed": {"image": "pushed:1"},  # the cluster's own store has the image
 }
-JOB_KINDS = (*_SERVICE_KEYS, "pinned", "large", "automatic", *_VOLUME_OPTIONS)
+JOB_KINDS = (*_SERVICE_KEYS, "large", *_VOLUME_OPTIONS)
+# Each round has one of these, and its host is often the victim, because others seldom stay down.
+BOUND_KINDS = ("pinned", "local", *_VOLUME_OPTIONS)
+BOUND_VICTIM_SHARE = 0.7
 
 
 def compose_file(name: str, kind: str, port: int, node: str, version: int = 1) -> str:
@@ -163,10 +166,11 @@ class Stage:
         agents, rng = self.cluster.agents, self.rng
         self.victim = agents[-1]
         self.cube("notify", "add", "observer", f"json://{CLIENTS}:{self.inbox.port}")
-        for number, kind in enumerate(rng.sample(JOB_KINDS, rng.randint(3, 5))):
+        kinds = [rng.choice(BOUND_KINDS), *rng.sample(JOB_KINDS, rng.randint(2, 4))]
+        for number, kind in enumerate(kinds):
             service = Service(f"{kind}{number}", "web")
             self.jobs.append(Job(kind, FIRST_PORT + number, rng.choice(agents).name, service))
-        # Large tasks go first, and the room for standbys is claimed last, so that everything fits.
+        # Large tasks go first, so that everything fits.
         for job in sorted(self.jobs, key=lambda job: job.kind != "large"):
             self._provide_image(job)
             self.deploy(job)
@@ -174,8 +178,8 @@ class Stage:
         wait_for("the jobs are running", self._is_deployed, TIMEOUT_S)
         for job in self.jobs:
             job.service.nodes = {one.name for one in agents if self.containers(one, job)}
-        homes = sorted(name for job in self.jobs for name in job.service.nodes)
-        name = rng.choice(homes)
+        targets = self.jobs[:1] if rng.random() < BOUND_VICTIM_SHARE else self.jobs
+        name = rng.choice(sorted(name for job in targets for name in job.service.nodes))
         self.victim = next(agent for agent in agents if agent.name == name)
         places = (f"{job.name} on {'+'.join(sorted(job.service.nodes))}" for job in self.jobs)
         self.story += [*places, f"leader {self.cluster.leader().name}", f"victim {name}"]
@@ -329,7 +333,7 @@ def disk_of(agent: Agent) -> Path:
 
 @contextlib.contextmanager
 def stage(count: int, rng: random.Random, logs: Path) -> Iterator[Stage]:
-    """Yield a new cluster of `count` hosts. After a failure, save its logs in the directory `logs`."""
+    """Yield a new cluster of `count` hosts. Afterwards, save its logs in the directory `logs`."""
     with directory_for_disks() as directory, contextlib.ExitStack() as stack:
         hosts = HostsWithEngines(count, "--disk", str(DISK_MIB), "--no-live-restore")
         cluster = Networked(directory, hosts, _ENVIRONMENT)
@@ -345,6 +349,5 @@ def stage(count: int, rng: random.Random, logs: Path) -> Iterator[Stage]:
         try:
             cluster.form(count)
             yield staged
-        except Exception:
+        finally:
             staged.save(logs)
-            raise
