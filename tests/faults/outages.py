@@ -36,7 +36,7 @@ PROBE_INTERVAL_S, PROBE_TIMEOUT_S = 0.5, 1.5
 OBSERVE_S_MIN = 45  # longer than a lease, and than the wait for a dead engine
 STATUS_INTERVAL_S = 8
 TIMEOUT_S = 180
-LEAK_FILE = "leak"  # a task exceeds its memory limit while this file is not empty
+LEAK_FILE = "data/leak"  # a task exceeds its memory limit while this file is not empty
 # The response names the process's start, and the data that it found. A start needs the disk.
 _SERVE = (
     f"[ ! -s /{LEAK_FILE} ] || exec tail /dev/zero; set -e; mkdir -p $DATA; "
