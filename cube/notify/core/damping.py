@@ -126,7 +126,11 @@ class Damper:
                 monotonic_ms - present[one.problem], now_ms - one.since_ms if is_dated else 0
             )
 
-        due = [one for one in news if not one.is_implied and age_ms(one) >= _delay_ms(one)]
+        due = [
+            one
+            for one in news
+            if not (one.is_implied or one.is_expected) and age_ms(one) >= _delay_ms(one)
+        ]
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
         opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
@@ -140,7 +144,8 @@ def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Findin
     """Return one finding for each problem that is not announced, or that has grown into an outage.
 
     An implied problem is included until a node's problem is announced. Otherwise, a node that keeps
-    coming back in time could hide an outage for ever.
+    coming back in time could hide an outage for ever. An expected outage is included so that its
+    time counts if it lasts.
     """
     sizes: dict[str, int] = {}
     for one in announced:
@@ -148,7 +153,8 @@ def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Findin
     has_node = any(one.problem.partition("/")[0] in ("node", "engine_down") for one in announced)
     news: dict[str, Finding] = {}
     for one in found:
-        if one.is_expected or one.code not in DELAYS_MS or (one.is_implied and has_node):
+        is_planned = one.is_expected and not one.is_outage
+        if is_planned or one.code not in DELAYS_MS or (one.is_implied and has_node):
             continue
         if (first := news.get(one.problem)) is not None:
             news[one.problem] = replace(first, detail=f"{first.detail}; {one.detail}")

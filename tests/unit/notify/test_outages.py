@@ -25,7 +25,7 @@ from cube.model.lifecycle import Health, NodeStatus
 from cube.model.restarts import AnnounceRestart
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster, one, web
-from tests.support.builders import group, job
+from tests.support.builders import facts, group, job
 from tests.support.volume_operations import volumes
 from tests.unit.notify.test_notify_loop import Rig
 
@@ -221,7 +221,7 @@ def set_engine(world: Cluster, name: str, *, works: bool) -> None:
 
 async def test_dead_engine_is_announced_even_on_an_idle_node_but_a_quick_restart_is_not() -> None:
     rig = Rig("ops")
-    set_engine(rig.world, "n3", works=False)  # this host has no Docker
+    rig.world.do(c.RegisterNode(facts("n4", drivers={"docker": DriverInfo("docker", False)})))
     for works, seconds in ((True, 60), (False, 16), (True, 60), (False, 24), (True, 14)):
         set_engine(rig.world, "n2", works=works)
         await rig.wait(seconds)
