@@ -147,6 +147,12 @@ def slots_in_use(
             yield job, name, group
 
 
+def needed_by(state: ClusterState, volume_set: VolumeSet) -> Resources:
+    """Return the resources of the tasks that must keep running wherever the volume set is."""
+    slots = slots_in_use(state, volume_set)
+    return sum((group.resources for job, _, group in slots if _needs_task(job, group)), NOTHING)
+
+
 def _count_on(state: ClusterState, node_id: NodeId, job_id: JobId, group: str) -> int:
     tasks = (state.tasks[task_id] for task_id in state.tasks_by_node.get(node_id, ()))
     return sum(task.live and (task.job_id, task.group) == (job_id, group) for task in tasks)
@@ -161,8 +167,7 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
         if is_arriving and request.target == node_id:
             other = set_of(state, request.source, request.names[0])
             if other is not None and other != volume_set:
-                for job, _, group in slots_in_use(state, other):
-                    reserved += group.resources if _needs_task(job, group) else NOTHING
+                reserved += needed_by(state, other)
     return reserved
 
 

@@ -22,6 +22,7 @@ from cube.scheduler.placement import rebalance
 from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes
 from cube.scheduler.plan_draft import Plan, PlanDraft
 from cube.scheduler.reconcile import reconcile
+from cube.scheduler.standby_room import Room
 from cube.scheduler.work import PlacementRequest, ReservedCapacity
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ class Scheduler:
         self._agenda = Agenda()
         self._mirror: Mirror | None = None
         self._promised = ReservedCapacity()
+        self._room = Room(ClusterState())  # that of the plan in progress
         # resource demands that fit on no node; cleared when capacity is freed
         self._blocked: set[Demand] = set()
 
@@ -132,6 +134,8 @@ class Scheduler:
         placer = Placer(self._mirror, state.settings.policy, seed)
         if ahead is not None:
             self._mirror.take_plan(state, ahead)
+        self._room = Room(state)
+        self._mirror.keep_free(self._room.kept)
         return placer
 
     def _preemption(
@@ -155,16 +159,19 @@ class Scheduler:
         preemption: Preemption | None,
     ) -> None:
         """Place the slots that fit. If preemption is enabled, use it for the remaining slots."""
-        if preemption is None:
-            self._fit(placer, draft, request)
-            return
-        remaining = self._fit(placer, draft, avoid_reserved_nodes(request, preemption.reserved))
-        if remaining is None or draft.full or not preemption.enabled:
-            return
-        for task in preemption.choose_victims(remaining, len(remaining.slots)):
-            draft.stop(task.id, f"{PREEMPTED}{request.job.name}.{request.group}")
-        if preemption.incomplete:
-            draft.wake(preemption.retry_at_ms)
+        assert self._mirror is not None
+        if preemption is not None:
+            request = avoid_reserved_nodes(request, preemption.reserved)
+        remaining = self._fit(placer, draft, request)
+        if remaining is not None and self._room.kept:
+            self._mirror.keep_free(self._room.firm(request))
+            remaining = self._fit(placer, draft, remaining)
+        if remaining is not None and not draft.full and preemption and preemption.enabled:
+            for task in preemption.choose_victims(remaining, len(remaining.slots)):
+                draft.stop(task.id, f"{PREEMPTED}{request.job.name}.{request.group}")
+            if preemption.incomplete:
+                draft.wake(preemption.retry_at_ms)
+        self._mirror.keep_free(self._room.kept)
 
     def _fit(
         self, placer: Placer, draft: PlanDraft, request: PlacementRequest
@@ -200,7 +207,7 @@ class Scheduler:
             draft.place(remaining, picks, placer.node_ids)
             count = len(picks.slots)
             if count < min(most, len(remaining.slots)):
-                if is_cacheable:
+                if is_cacheable and not (self._mirror and self._mirror.kept):
                     self._blocked.add(demand)
                 return msgspec.structs.replace(
                     remaining,

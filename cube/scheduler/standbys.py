@@ -25,6 +25,7 @@ from cube.model.volume_claims import everywhere_claims
 from cube.model.volume_options import has_options, options_of_set
 from cube.model.volume_sets import VolumeSet, sets_on, standby_limit
 from cube.scheduler.move_targets import best_target, move_obstacles
+from cube.scheduler.standby_room import with_siblings
 
 # Rounds that fail for these reasons would fail on any target.
 _SOURCE_FAULTS = (
@@ -92,6 +93,7 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
         for node in state.nodes.values()
         if node is present or node.facts.advertise == source.facts.advertise
     }
+    state = with_siblings(state, volume_set, is_kept=False)
     return best_target(state, volume_set, now_ms, excluded=excluded) or present
 
 
@@ -119,6 +121,7 @@ def lasting_obstacles(
     state: ClusterState, volume_set: VolumeSet, target: Node, now_ms: int
 ) -> list[Reason]:
     """Return why the node cannot run the set's tasks, except for reasons that usually pass."""
+    state = with_siblings(state, volume_set, is_kept=True)
     reasons = move_obstacles(state, volume_set, target, now_ms)
     return [one for one in reasons if one.code not in _PASSING]
 

@@ -8,7 +8,7 @@ computes its first plan.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import immutables
 import msgspec
@@ -97,6 +97,7 @@ class Mirror:
         self._touched: list[int] = []
         self._active: Ints | None = None
         self._taken: list[tuple[Ints, Ints]] = []  # (rows, counts) allocated since the last sync
+        self.kept: Mapping[NodeId, Resources] = {}  # see keep_free
         self._allocate(0)
 
     def _allocate(self, size: int) -> None:
@@ -123,6 +124,7 @@ class Mirror:
         last = self._state
         self._active = None
         self._taken = []
+        self.kept = {}
         rows: set[int] = set()
         if last is None or not self._same_nodes(state):
             self._rebuild(state)
@@ -283,6 +285,20 @@ class Mirror:
             self._active[rows] += counts
         self._taken.append((rows, counts))
         self._touched.extend(rows.tolist())
+
+    def keep_free(self, room: Mapping[NodeId, Resources]) -> None:
+        """Count `room` as used until the next sync, in place of the room of the previous call."""
+        if room == self.kept:
+            return
+        for amounts, sign in (self.kept, -1), (room, 1):
+            known = {self._index[id_]: one for id_, one in amounts.items() if id_ in self._index}
+            rows = np.fromiter(known, dtype=np.int64, count=len(known))
+            change = np.zeros((3, len(known)), dtype=np.int64)
+            _set_amounts(change, np.arange(len(known)), list(known.values()))
+            self.used[:, rows] += sign * change
+            self._powers(rows)
+            self._touched.extend(known)
+        self.kept = room
 
     def take_plan(self, state: ClusterState, plan: ApplyPlan) -> None:
         """Allocate resources for the plan's placements.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import assert_never
 
+from cube.model.cluster import Node
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.explain import (
     Explanation,
@@ -16,6 +17,7 @@ from cube.model.diagnostics.explain import (
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, TaskReason
+from cube.model.resources import Resources
 from cube.model.units import format_duration
 from cube.scheduler import filters
 from cube.scheduler.advice import advice, start_failure_advice
@@ -24,6 +26,7 @@ from cube.scheduler.liveness import brake_warning, braked
 from cube.scheduler.locality import describe_location, local_volumes
 from cube.scheduler.placement.preempt import Reservation, reservations
 from cube.scheduler.restart import stays_ended
+from cube.scheduler.standby_room import Room
 from cube.scheduler.why.group import LAST, GroupView, failure_text, task_count
 from cube.scheduler.why.volumes import restore_hints
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
@@ -80,7 +83,7 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
     if request.only_on:
         only = set(request.only_on)
         nodes = [node for node in nodes if node.id in only]
-    held = reservations(view.state)
+    held, firm = reservations(view.state), Room(view.state).firm(request)
     writers = Writers(view.state, view.now_ms).writers_by_node(request)
     return [
         NodeExplanation(
@@ -89,6 +92,7 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
             (
                 *filters.reasons(context, node),
                 *_held(request, held, node.id),
+                *_kept(view, request, node, firm.get(node.id)),
                 *_in_use(writers, node.id),
             ),
         )
@@ -115,6 +119,16 @@ def _held(
     if entry is None or not entry.bars(request):
         return []
     message = f"reserved for {entry.name}, which preempted tasks there"
+    return [Reason(Obstacle.HELD, message)]
+
+
+def _kept(
+    view: GroupView, request: PlacementRequest, node: Node, room: Resources | None
+) -> list[Reason]:
+    need, free = request.spec.resources, view.state.free(node)
+    if room is None or not need.fits_in(free) or need.fits_in(free - room):
+        return []
+    message = "its free room is kept for the failover of a volume with max_loss (cube volume ls)"
     return [Reason(Obstacle.HELD, message)]
 
 
