@@ -19,13 +19,13 @@ from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
 from cube.images.core.blob_placement import disk_full_warning
 from cube.manager.dry_run import Foreseeable, dry_run
-from cube.manager.forecast import forecast
+from cube.manager.forecast import forecast, forecast_job
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterSettings, ClusterState, Node
-from cube.model.commands import Body, TaskReport
+from cube.model.commands import Body, SubmitJob, TaskReport
 from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
@@ -40,6 +40,7 @@ from cube.model.leases import leaderless_warning
 from cube.model.levels import versions
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
+from cube.model.views.forecast import HostForecastView
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
@@ -372,6 +373,12 @@ class ClusterView:
         # The API limits how many run at once. With the lock, a long one would delay deploys.
         now_ms = self.node.leader_clock.now_ms()
         return await asyncio.to_thread(forecast, state, now_ms, surroundings, only)
+
+    async def forecast_job(
+        self, state: ClusterState, surroundings: Surroundings, name: str, submit: SubmitJob | None
+    ) -> tuple[HostForecastView, ...]:
+        now_ms = self.node.leader_clock.now_ms()
+        return await asyncio.to_thread(forecast_job, state, now_ms, surroundings, name, submit)
 
     def leader_http(self) -> str | None:
         return None if self._node is None else self._node.leader_http()

@@ -31,6 +31,7 @@ from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
 from cube.volumes.shutdown import OrderlyShutdown
+from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 
@@ -130,6 +131,23 @@ class NodeVolumes:
 
         await unpack(self.toolbox, engine_name, chunks)
 
+    async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:
+        engine = self.toolbox.engine
+        from cube.volumes.adapters.image_copies import fingerprint, save
+
+        if unless and unless == await fingerprint(engine, image):
+            return None
+        return save(engine, image)
+
+    async def _copy_image(self, address: str, task_id: str, image: str) -> None:
+        from cube.volumes.adapters.image_copies import ImageCopier
+
+        trust = self._base.trust
+        copier = ImageCopier()
+        if not self._base.config.insecure:
+            copier = ImageCopier(trust.tls.client, functools.partial(trust.connector, 1))
+        await copier.copy(self.toolbox.engine, address, task_id, image)
+
     async def usage(self, engine_name: str) -> VolumeUsage | None:
         return await self.disk.usage(engine_name)
 
@@ -149,6 +167,7 @@ class NodeVolumes:
         """Return the background loops for volumes. A node without Docker has none."""
         if not self.has_docker:
             return {}
+        pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         standbys = self.backups.standbys = StandbyLoop(
             node_id=node.id,
             states=outside.feed,
@@ -157,7 +176,7 @@ class NodeVolumes:
             propose=node.proposer.propose,
             disk=lambda: self.disk,
             transfer=self.transfers.receive_standby,
-            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+            pull_image=functools.partial(fetch_image, pull_image, self._copy_image),
         )
         loops = VolumeLoops(
             node_id=node.id,

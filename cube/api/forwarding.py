@@ -6,14 +6,17 @@ receiving node accepts a ticket signed with the token (see cube.api.security.tic
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
+import msgspec
 from yarl import URL
 
-from cube.api.call import Call, Kind, Reply
+from cube.api.call import Call, Kind, Reply, View
 from cube.api.errors import Problem, refused
 from cube.api.lookup import find_task, shown
 from cube.api.node_connector import WrongNode
@@ -34,6 +37,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.security.trust import ApiToken
 from cube.model.task import Task
+from cube.model.views.answers import ProblemView
 
 # non-streaming responses are buffered; usage data for 10,000 tasks is 4 MB
 ANSWER_BYTES_MAX = 16 << 20
@@ -127,6 +131,29 @@ async def ask(
         raise Problem(
             "outcome_unknown", f"node {node.name} did not respond to the request to {action}"
         ) from None
+
+
+async def read_from(
+    call: Call,
+    node: Node,
+    path: str,
+    shape: type[View],
+    limit_s: float,
+    parameters: Mapping[str, str] | None = None,
+) -> View:
+    """Read a view from another node. Raise Problem if that fails or takes too long."""
+    try:
+        async with (
+            asyncio.timeout(limit_s),
+            opened(call, node, path, parameters=parameters, only_views=True) as upstream,
+        ):
+            status, body = upstream.status, await read_short(upstream)
+        if status == HTTPStatus.OK:
+            return msgspec.json.decode(body, type=shape)
+        problem = msgspec.json.decode(body, type=ProblemView)
+    except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError) as error:
+        raise unreachable(node, error) from None
+    raise Problem("driver_failed", problem.detail, hint=problem.hint)
 
 
 @contextlib.asynccontextmanager

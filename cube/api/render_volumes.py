@@ -33,7 +33,7 @@ from cube.model.views.volumes import (
     StandbyView,
 )
 from cube.ports.volumes import VolumeSnapshot
-from cube.scheduler.why.standbys import describe_outlook, is_automatic, standby_problem
+from cube.scheduler.why.standbys import describe_outlook, standby_problem
 from cube.volumes.core.owners import changed_owners
 
 
@@ -128,10 +128,8 @@ def whole_second(at_ms: int) -> str | None:
 
 
 def standby_view(
-    state: ClusterState, watched: WatchedSet | None, now_ms: int
-) -> StandbyView | None:
-    if watched is None:
-        return None
+    state: ClusterState, watched: WatchedSet, now_ms: int, *, is_automatic: bool, keeps_quorum: bool
+) -> StandbyView:
     standby, copy, options = watched.standby, watched.copy, watched.options
     return StandbyView(
         status=watched.status.value,
@@ -142,7 +140,8 @@ def standby_view(
         size_bytes=0 if copy is None else copy.size_bytes,
         sent_bytes=0 if copy is None else copy.sent_bytes,
         pause=0.0 if copy is None else copy.freeze_ms / 1000,
-        automatic=is_automatic(state, watched, now_ms),
+        automatic=is_automatic,
+        keeps_quorum=keeps_quorum,
         max_loss=options.max_loss_ms / 1000,
         failover_after=options.failover_after_ms / 1000,
         problem=standby_problem(state, watched, now_ms),

@@ -221,6 +221,7 @@ _NODES = (
     _route("GET", "/v1/nodes/{node}/volumes", _VIEWER, _READ, volumes.list_node_volumes),
     _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume),
     _route("GET", "/v1/forecast", _VIEWER, _READ, forecast.show_forecast, "brief"),
+    _route("GET", "/v1/jobs/{job}/forecast", _VIEWER, _READ, forecast.show_job_forecast),
     _route("GET", "/v1/nodes/{node}/absent", _VIEWER, _READ, forecast.show_absent),
     _route("GET", "/v1/nodes/{node}/gc", _VIEWER, _READ, node_gc.plan_gc),
     _route("POST", "/v1/nodes/{node}/gc", _OPERATOR, _WRITE, node_gc.run_gc),
@@ -393,6 +394,9 @@ _PEERS = (
     _route("GET", "/v1/internal/state", _NODE, _PEER, raft_snapshot.save_state),
     _route("POST", "/v1/internal/cluster_key", _NODE, _PEER, internal.cluster_key),
     _route("GET", "/v1/internal/blobs/{digest}", _NODE, _PEER, internal_images.send, "first"),
+    _route(
+        "GET", "/v1/internal/tasks/{task}/image", _NODE, _PEER, internal_images.send_task_image, "have",
+    ),
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),

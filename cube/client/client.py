@@ -44,7 +44,7 @@ from cube.model.views.cluster import (
 )
 from cube.model.views.dry_runs import JobPlanView, NodePlanView
 from cube.model.views.failures import FailuresView
-from cube.model.views.forecast import ForecastView
+from cube.model.views.forecast import ForecastView, JobRisksView
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
@@ -525,6 +525,9 @@ class Client(NotificationClient, VolumeClient):
     def forecast(self, *, is_brief: bool = False) -> ForecastView:
         """Return the effects of losing any one host, or only the verdict."""
         return self._get("/v1/forecast", ForecastView, {"brief": "1"} if is_brief else None)
+
+    def job_risks(self, job: str) -> JobRisksView:
+        return self._get(_job(job, "/forecast"), JobRisksView)
 
     def plan_node(self, node: str, action: str, deadline: str = "5m") -> NodePlanView:
         """Return the effects of draining or losing a node. `action` is "drain" or "lose"."""

@@ -24,6 +24,7 @@ from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.references import ImagePulled, canonical
 from cube.model.units import format_size
+from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
@@ -260,7 +261,10 @@ class ImageGc:
 
 
 def wanted_images(state: ClusterState, node_id: NodeId) -> frozenset[str]:
-    """Return the image names and digests used by this host's tasks, including finished ones."""
+    """Return the image names and digests used by this host's tasks, including finished ones.
+
+    The tasks that would fail over to this host count too.
+    """
     own_node = state.nodes.get(node_id)
     local_nodes = {node_id}
     if own_node is not None:
@@ -270,12 +274,15 @@ def wanted_images(state: ClusterState, node_id: NodeId) -> frozenset[str]:
             if node.facts.advertise == own_node.facts.advertise
         }
     names: set[str] = set()
-    for local_node in local_nodes:
-        for task in state.tasks_of_node(local_node):
-            group = state.group_of(task)
-            if group is None or not group.image:
-                continue
-            names.add(canonical(group.image))
-            if digest := state.digest_for(task):
-                names.add(digest)
+    tasks = [task for local_node in local_nodes for task in state.tasks_of_node(local_node)]
+    for standby in state.storage.standbys:
+        if any(holder in local_nodes for holder, _, _ in standby.docker_volumes()):
+            tasks += tasks_of_set(state, set_or_alone(state, standby.source, standby.names[0]))
+    for task in tasks:
+        group = state.group_of(task)
+        if group is None or not group.image:
+            continue
+        names.add(canonical(group.image))
+        if digest := state.digest_for(task):
+            names.add(digest)
     return frozenset(names)

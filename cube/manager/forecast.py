@@ -12,9 +12,10 @@ from collections.abc import Collection
 import msgspec
 
 from cube.manager import forecast_causes as causes
-from cube.manager.dry_run import effects
+from cube.manager.dry_run import NEW_JOB, effects
 from cube.manager.host_loss import HostLoss
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
 from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
@@ -38,6 +39,7 @@ from cube.scheduler.locality import local_volumes
 WORK_MAX = 5_000_000
 JOB_WORK = 30  # for listing a job under a host; this also limits the size of the result
 CHANGED_JOB_WORK = 1_000
+JOB_HOSTS_MAX = 5
 START_MS = 2_000  # the assumed time to start a task, unless the present task's is known
 START_MS_MAX = 120_000  # a longer time since its creation is probably not that of a start
 
@@ -72,6 +74,43 @@ def forecast(
         work += len(state.tasks) + JOB_WORK * (len(state.jobs) + len(state.nodes))
         work += sum(CHANGED_JOB_WORK + 10 * len(state.ids_of_job(id_)) for id_ in after.serving)
     return Forecast(tuple(hosts), tuple(unchecked), frozenset(failovers))
+
+
+def forecast_job(
+    state: ClusterState,
+    now_ms: int,
+    surroundings: Surroundings,
+    name: str,
+    submit: SubmitJob | None,
+) -> tuple[HostForecastView, ...]:
+    """Return one job's fate, once it is rolled out and its standbys are filled, for `cube run`.
+
+    `submit` is applied first. Only the loss of a few hosts is considered: those that the quorum
+    depends on, and then those that run the job.
+    """
+    before = HostLoss(state, now_ms, surroundings)
+    if submit is not None:
+        before.do(msgspec.structs.replace(submit, new_id=NEW_JOB))
+    if (job := before.state.job_named(name)) is None:
+        return ()
+    before.roll_out(job.id)
+    job = before.state.jobs[job.id]
+    view = _job_before(before.state, before, job)
+    if before.cut or view is None or view.outcome == STAYS_DOWN:
+        return ()  # a job that cannot start has a more urgent problem
+    own = {task.node_id for task in before.state.tasks_under(job) if task.live}
+    own |= {volume.node_id for volume in before.state.volumes.get(job.id, {}).values()}
+    ranked = sorted(
+        (keeps, node.name, node)
+        for node in state.nodes.values()
+        if not is_gone(state, node.id)
+        if not (keeps := surroundings.keeps_quorum(node.facts.member)) or node.id in own
+    )
+    return tuple(
+        _host(before, after, node, {job.id: view})
+        for _, _, node in ranked[:JOB_HOSTS_MAX]
+        if not (after := before.without(node.id)).cut
+    )
 
 
 def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastView | None:

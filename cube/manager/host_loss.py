@@ -21,12 +21,14 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
+from cube.model.storage.standbys import RecordStandbyRound, StandbyCopy
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, set_of, sets_on
+from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.move_targets import slots_in_use
 from cube.scheduler.reconcile import reconcile
+from cube.scheduler.standbys import next_change
 from cube.scheduler.work import WaitCause
 
 # Tasks that nodes keep rejecting are retried for ever. They count as down after this long.
@@ -61,6 +63,23 @@ class HostLoss(Simulation):
     def settle(self) -> None:
         """Let the tasks that are about to start do so, without waiting for anything else."""
         self.run(())
+
+    def roll_out(self, job_id: JobId) -> None:
+        """Finish the job's rollout, and give its volumes their standbys, each with a fresh copy."""
+        self.run([job_id], to_completion=True)
+        records = self.state.volumes.get(job_id, {}).values()
+        for node_id in sorted({record.node_id for record in records}):
+            while change := next_change(self.state, node_id, self.now_ms, f"{self.state.index}"):
+                if self.do(change) != Done():
+                    break
+        own = {(record.node_id, record.name) for record in records}
+        for standby in self.state.storage.standbys:
+            is_own = any((standby.source, name) in own for name in standby.names)
+            if is_own and standby.failure is None:
+                copy = StandbyCopy(
+                    node_id=standby.target, copy_id=standby.spare_id, at_ms=self.now_ms
+                )
+                self.do(RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy))
 
     def without(self, node_id: NodeId) -> HostLoss:
         """Return a fork in which the node has died, and the leader has done all that it can."""
@@ -155,7 +174,9 @@ class HostLoss(Simulation):
     def _report(self, task: Task) -> c.TaskReport | None:
         job, group = self.state.jobs[task.job_id], self.state.group_of(task)
         is_new = task.live and task.state is TaskState.SCHEDULED
-        if is_new and group and (lacked := self.lacks(task.node_id, job, task.group, group)):
+        lacked = self.lacks(task.node_id, job, task.group, group) if is_new and group else ""
+        # A failover has checked the image already.
+        if lacked.startswith("/") or (lacked and not self._has_failed_over(task)):
             self.lacking[job.id, task.group] = lacked
             code = "mount_missing" if lacked.startswith("/") else "image_missing"
             return c.TaskReport(
@@ -164,6 +185,13 @@ class HostLoss(Simulation):
         return super()._report(task)
 
     # Failovers
+
+    def _has_failed_over(self, task: Task) -> bool:
+        return any(
+            task in tasks_of_set(self.state, set_or_alone(self.state, one.target, one.names[0]))
+            for one in self.state.storage.failovers
+            if one.at_ms > self.died_at_ms
+        )
 
     def _silent_ms(self) -> Mapping[NodeId, int]:
         return {
@@ -195,18 +223,26 @@ class HostLoss(Simulation):
         return step is not None and self.do(step) == Done()
 
     def _lacks_image(self, volume_set: VolumeSet, target: NodeId) -> bool:
+        standby = self._real.storage.standby_of(volume_set.node_id, volume_set.names[0])
+        if standby is None or not (standby.copy or standby.missing_image):
+            return False  # its copy is only planned, and the images will come with it
+        reported = standby.missing_image if standby.target == target else ""
         found = {
-            (job.id, name): lacked
+            (job.id, name): image_of(job, group)
             for job, name, group in slots_in_use(self.state, volume_set)
-            if (lacked := self.lacks(target, job, name, group)) and not lacked.startswith("/")
+            if group.image
+            and (
+                group.image == reported
+                or self.lacks(target, job, name, group) == image_of(job, group)
+            )
         }
         self.lacking |= found
         return bool(found)
 
     def _next_wake_ms(self, job_ids: list[JobId]) -> int | None:
-        """Return when a lease or a delay ends, or a failover is due. Rollouts do not matter."""
+        """Return when a lease or a delay ends, or a failover is due. Rollouts no longer matter."""
         if self.lost is None:
-            return None
+            return super()._next_wake_ms(job_ids)
         state, silent_ms = self.state, self._silent_ms()
         wakes = [
             waiting.until_ms

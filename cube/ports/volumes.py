@@ -189,6 +189,13 @@ class LocalVolumes(Protocol):
         """Yield an archive of one of the volume's copies, as it was at one instant."""
         ...
 
+    async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:
+        """Return an archive of an image, or None if `unless` is its fingerprint.
+
+        This method and the archive may also raise DriverFailed.
+        """
+        ...
+
     async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
         """Pass an archive to an import on this node, and return when that has stopped reading."""
         ...

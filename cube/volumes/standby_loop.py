@@ -22,6 +22,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
+from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.levels import SINCE
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
@@ -40,7 +41,9 @@ IMAGE_POLL_S = 5.0
 COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
 PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
+_ENGINE_ERRORS = ("engine_busy", "engine_down")
 _DELETED_LEVEL = SINCE["RecordStandbyRound.deleted"]
+_IMAGE_LEVEL = SINCE["RecordStandbyRound.missing_image"]
 
 _log = logging.getLogger(__name__)
 
@@ -51,6 +54,7 @@ class _Pace:
 
     ended_ms: int | None = None  # monotonic
     took_ms: int = 0
+    missing_image: str | None = None  # None until this agent has tried to get the images
     # One future for each call of refresh(). It is cancelled if no round can be expected.
     requests: list[asyncio.Future[None]] = field(default_factory=list)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -157,7 +161,7 @@ class StandbyLoop:
 
     async def _keep_fresh(self, id_: str, pace: _Pace) -> None:
         async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
-            group.create_task(self._keep_images(id_))
+            group.create_task(self._keep_images(id_, pace))
             group.create_task(self._watch_copy(id_, pace))
             transfer: StandbyTransfer | None = None
 
@@ -178,9 +182,9 @@ class StandbyLoop:
                     if transfer is not None:  # its containers would block the volumes' deletion
                         await transfer.close()
                     await asyncio.sleep(POLL_S)
-                elif wait_s > 0:
+                elif wait_s > 0 and standby.missing_image == self._missing_image(standby):
                     await within(min(wait_s, POLL_S), pace.wake.wait())
-                elif standby.round == accepted:
+                elif wait_s <= 0 and standby.round == accepted:
                     accepted = await self._run_round(standby, pace, connect)
                 else:
                     accepted = await self._record(
@@ -264,6 +268,8 @@ class StandbyLoop:
 
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""
+        if (standby := self._states.state.storage.standby(record.id)) is not None:
+            record = msgspec.structs.replace(record, missing_image=self._missing_image(standby))
         try:
             proposed = await self._propose(record, actor=f"node:{self._node_id}")
         except (Unavailable, OutcomeUnknown) as error:
@@ -271,6 +277,13 @@ class StandbyLoop:
             return None
         self._log_epoch_ms = self._states.state.now_ms - self._clock.monotonic_ms()
         return record.round if isinstance(proposed.outcome, Done) else None
+
+    def _missing_image(self, standby: Standby) -> str:
+        """Return the value that Standby.missing_image should have."""
+        pace = self._paces.get(standby.id)
+        if pace is None or pace.missing_image is None or self._states.state.level < _IMAGE_LEVEL:
+            return standby.missing_image
+        return pace.missing_image
 
     async def _watch_copy(self, id_: str, pace: _Pace) -> None:
         """Bring the next round forward if somebody has deleted the good copy."""
@@ -291,9 +304,10 @@ class StandbyLoop:
             return ()
         return tuple(name for name in copy.names if engine_name(name, copy.copy_id) not in present)
 
-    async def _keep_images(self, id_: str) -> None:
+    async def _keep_images(self, id_: str, pace: _Pace) -> None:
         """Pull the images of the set's tasks, so that a failover does not have to wait for them."""
         due_ms: dict[tuple[str, str, int], int] = {}
+        missing: dict[tuple[str, str, int], str] = {}
         while True:
             state = self._states.state
             standby = state.storage.standby(id_)
@@ -310,8 +324,15 @@ class StandbyLoop:
                 except (DriverFailed, TimeoutError) as error:
                     _log.info("standby_image_not_pulled task=%s cause=%r", task.name, str(error))
                     due_ms[key] = self._clock.monotonic_ms() + PULL_RETRY_MS
+                    # An engine that is down is reported as such, and says nothing about the image.
+                    is_engine = isinstance(error, DriverFailed) and error.code in _ENGINE_ERRORS
+                    if not is_engine and (group := state.group_of(task)) is not None:
+                        missing[key] = group.image[:REFERENCE_CHARS_MAX]
                 else:
                     due_ms[key] = self._clock.monotonic_ms() + PULL_AGAIN_MS
+                    missing.pop(key, None)
+            missing = {key: image for key, image in missing.items() if key in tasks}
+            pace.missing_image = min(missing.values(), default="")
             await asyncio.sleep(IMAGE_POLL_S)
 
 

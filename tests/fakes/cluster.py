@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Collection, Sequence
 
 from cube.drivers.listeners import SocketEndpoint
 from cube.manager.dry_run import Foreseeable, dry_run
-from cube.manager.forecast import forecast
+from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
@@ -28,6 +28,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.security.audit import AuditNote
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
+from cube.model.views.forecast import HostForecastView
 from cube.ports.cluster import (
     AppliedEvents,
     BootstrapView,
@@ -253,6 +254,11 @@ class FakeCluster:
         self, state: ClusterState, surroundings: Surroundings, only: NodeId | None = None
     ) -> Forecast:
         return forecast(state, state.now_ms, surroundings, only)
+
+    async def forecast_job(
+        self, state: ClusterState, surroundings: Surroundings, name: str, submit: c.SubmitJob | None
+    ) -> tuple[HostForecastView, ...]:
+        return forecast_job(state, state.now_ms, surroundings, name, submit)
 
 
 class FakeLocalTasks:

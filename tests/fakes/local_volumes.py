@@ -61,6 +61,12 @@ class FakeLocalVolumes:
 
         yield VolumeArchive(len(self.archive), chunks())
 
+    async def image_archive(self, image: str, unless: str) -> AsyncIterator[bytes] | None:
+        async def chunks() -> AsyncIterator[bytes]:
+            yield image.encode()
+
+        return None if unless else chunks()
+
     async def upload(self, operation_id: str, chunks: AsyncIterator[bytes]) -> None:
         self.uploads[operation_id] = b"".join([chunk async for chunk in chunks])
 

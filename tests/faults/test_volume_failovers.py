@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 
+import docker
 import pytest
 
 from tests.application.team import Team
@@ -18,7 +20,7 @@ DIARY = """
 name: diary
 services:
   pen:
-    image: busybox
+    image: 127.0.0.1:1/diary:1
     command: [sh, -c, "echo started >>/data/log; exec sleep 3600"]
     init: true
     restart: unless-stopped
@@ -41,9 +43,19 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
             [item] = cluster.agents[team.command_host - 1].get("/v1/volumes")["items"]
             return dict(item)
 
+        def engine(number: int) -> contextlib.closing[docker.APIClient]:
+            return contextlib.closing(docker.APIClient(base_url=cluster.network.engine(number)))
+
+        # No registry has this image, so the standby must copy it from the home.
+        with engine(2) as client:
+            client.tag("busybox", "127.0.0.1:1/diary", "1")
+        others = [one.name for one in cluster.agents if one.number != 2]
+        for name in others:
+            team.cube("node", "cordon", name)
         (tmp_path / "compose.yaml").write_text(DIARY)
         team.cube("run", "--detach", "compose.yaml")
         wait_for("the task runs", lambda: cluster.tasks("pen"))
+        team.cube("node", "uncordon", others[0])
         started_at = time.time()
         wait_for(
             "the standby has the task's file",
@@ -51,6 +63,11 @@ def test_operator_fails_over_a_volume_only_after_its_host_has_died(tmp_path: Pat
         )
         [home] = [one for one in cluster.agents if one.name == volume()["node_name"]]
         assert "cube volume move" in team.cube("volume", "failover", "diary_data", "--yes", code=5)
+        [target] = [one for one in cluster.agents if one.name == volume()["standby"]["node"]]
+        with engine(target.number) as client:
+            wait_for("the standby has the image", lambda: client.images("127.0.0.1:1/diary"))
+        assert "fails over only with cube volume failover" in team.cube("plan", "lose", code=1)
+        assert f"Forecast  diary would stay down without {home.name}" in team.cube("status")
 
         team.command_host = home.number % len(cluster.agents) + 1
         home.kill()

@@ -66,6 +66,7 @@ GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc
 GET /v1/nodes/{node}/absent
 GET /v1/forecast
+GET /v1/jobs/{job}/forecast
 GET /v1/nodes/{node}/compose-volumes
 GET /v1/volumes
 GET /v1/nodes/{node}/volume-space
@@ -181,6 +182,7 @@ GET /v1/internal/state
 POST /v1/internal/cluster_key
 GET /v1/internal/blobs/{digest}
 GET /v1/internal/blobs/{digest}/size
+GET /v1/internal/tasks/{task}/image
 POST /v1/internal/blobs/{digest}/source
 POST /v1/internal/blobs/{digest}/hold
 GET /v1/internal/snapshots

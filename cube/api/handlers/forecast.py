@@ -16,10 +16,12 @@ import msgspec
 from cube.api import forwarding, query
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
-from cube.api.handlers.storage.space import read_from
-from cube.api.lookup import find_node
+from cube.api.forwarding import read_from
+from cube.api.lookup import find_job, find_node
+from cube.api.render_volumes import standby_view
 from cube.images.core.blob_placement import sole_copies
 from cube.model.cluster import ClusterState, Node
+from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import (
     Forecast,
     Surroundings,
@@ -27,12 +29,23 @@ from cube.model.diagnostics.forecast import (
     image_of,
     is_pullable,
 )
+from cube.model.diagnostics.volume_standbys import WatchedSet
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
+from cube.model.job import JobSpec, JobType
+from cube.model.lifecycle import NodeStatus
 from cube.model.units import listed, plural
-from cube.model.views.forecast import STAYS_DOWN, AbsentView, ForecastView, HostForecastView
+from cube.model.views.forecast import (
+    STAYS_DOWN,
+    AbsentView,
+    ForecastView,
+    HostForecastView,
+    JobRisksView,
+)
+from cube.model.views.volumes import StandbyView
 from cube.ports.cluster import Cluster, silent_voters
+from cube.scheduler.failovers import Blocker, failover_outlook
 
 ASK_TIMEOUT_S = 2.0  # for all nodes together; one that does not answer is assumed to lack nothing
 ASKS_MAX = 16  # the number of nodes that are asked at once
@@ -43,6 +56,9 @@ KEEP_MS = 10_000  # the age of a standby's copy and a node's images change witho
 LARGE = 20_000
 LARGE_KEEP_MS = 120_000
 LARGE_WAIT_S = 0.2
+# A deploy does not wait for the forecast of a cluster or a job with more tasks than this.
+DEPLOY_TASKS_MAX = 2_000
+DEPLOY_COUNT_MAX = 50
 NAMES_SHOWN_MAX = 3
 
 
@@ -121,6 +137,63 @@ async def recent_forecast(call: Call) -> Forecast | None:
     return None
 
 
+async def standby_views(
+    call: Call, watched: Sequence[WatchedSet], now_ms: int
+) -> list[StandbyView]:
+    """Return the view of each set's standby, with the forecast's word on its failover."""
+    state, voters = call.state, voters_of(call.api.cluster)
+
+    def keeps_quorum(one: WatchedSet) -> bool:
+        home = state.nodes.get(one.volume_set.node_id)
+        return home is None or voters.keeps_quorum(home.facts.member)
+
+    # The forecast begins with the same two checks. They are all there is for a host that it lacks.
+    possible = {
+        one.volume_set
+        for one in watched
+        if failover_outlook(state, one.volume_set, now_ms).blocker in (None, Blocker.NODE_UP)
+        and keeps_quorum(one)
+    }
+    found = (await recent_forecast(call) if possible else None) or Forecast(())
+    checked = {host.node for host in found.hosts}
+
+    def is_automatic(one: WatchedSet) -> bool:
+        key = one.volume_set.node_id, one.volume_set.names[0]
+        return one.volume_set in possible and (one.home not in checked or key in found.failovers)
+
+    return [
+        standby_view(
+            state, one, now_ms, is_automatic=is_automatic(one), keeps_quorum=keeps_quorum(one)
+        )
+        for one in watched
+    ]
+
+
+async def show_job_forecast(call: Call) -> Reply[JobRisksView]:
+    """List the hosts without which a job would stay down, once its rollout has finished."""
+    job = find_job(call.state, call.path("job"))
+    return call.json(JobRisksView(await risks_of(call, call.api.cluster.state(), job.spec)))
+
+
+async def risks_of(
+    call: Call, state: ClusterState, spec: JobSpec, submit: SubmitJob | None = None
+) -> tuple[HostForecastView, ...]:
+    """Return the hosts whose loss would leave the job down, unless that is obvious or slow to tell."""
+    count = sum(group.count for group in spec.groups.values())
+    if (
+        len(state.tasks) > DEPLOY_TASKS_MAX
+        or count > DEPLOY_COUNT_MAX
+        or spec.type is JobType.BATCH
+    ):
+        return ()
+    if len(state.nodes) == 1 and not any(one.max_loss_ms for one in spec.volumes.values()):
+        return ()
+    facts = await surroundings(call, state)
+    async with call.api.plan_queue.turn(call.actor):
+        hosts = await call.api.cluster.forecast_job(state, facts, spec.name, submit)
+    return tuple(host for host in hosts if _down(host))
+
+
 def _is_large(state: ClusterState) -> bool:
     return len(state.nodes) * len(state.tasks) > LARGE
 
@@ -140,7 +213,10 @@ def voters_of(cluster: Cluster) -> Surroundings:
     status, own = cluster.log_status(), cluster.state().nodes.get(cluster.node_id())
     silent = silent_voters(status, cluster.members(), "" if own is None else own.facts.member)
     voters = frozenset(voter.address for voter in status.voters)
-    return Surroundings(voters=voters, silent=frozenset(silent))
+    # A firewall may block gossip alone, so a leader's word that a voter is ready counts for more.
+    nodes = cluster.state().nodes.values() if silent and status.leader else ()
+    ready = {node.facts.member for node in nodes if node.status is NodeStatus.READY}
+    return Surroundings(voters=voters, silent=frozenset(silent) - ready)
 
 
 async def surroundings(call: Call, state: ClusterState) -> Surroundings:

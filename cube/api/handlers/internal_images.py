@@ -1,4 +1,4 @@
-"""Handlers for /v1/internal/blobs, through which nodes exchange images.
+"""Handlers for the internal routes through which nodes exchange images.
 
 If a file turns out to be damaged while it is being sent, the response is aborted. The receiver then
 fetches the rest from another node and verifies the hash of the whole blob.
@@ -7,6 +7,7 @@ fetches the rest from another node and verifies the hash of the whole blob.
 from __future__ import annotations
 
 import logging
+from http import HTTPStatus
 
 from aiohttp import web
 
@@ -15,8 +16,12 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.handlers.internal import check_own
 from cube.api.query import integer
+from cube.api.security.auth import CallerKind
 from cube.api.streams import relay
+from cube.model.ids import TaskId
+from cube.model.images.references import canonical
 from cube.model.images.repository import BLOB_DIGEST
+from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobServer,
@@ -74,3 +79,25 @@ async def send(call: Call) -> web.StreamResponse:
     await relay(call, response, sending.pieces, follow=False)
     log.info("blob_sent digest=%s to=%s bytes=%d", digest, call.actor, length)
     return response
+
+
+async def send_task_image(call: Call) -> web.StreamResponse:
+    """Stream a task's image to the node that has the standby of its volumes, unless that has it."""
+    state, here = call.state, call.api.cluster.node_id()
+    task = state.tasks.get(TaskId(call.path("task")))
+    group = None if task is None else state.group_of(task)
+    is_node = call.identity.kind is CallerKind.NODE
+    is_wanted = any(
+        task in tasks_of_set(state, set_or_alone(state, here, one.names[0]))
+        for one in state.storage.standbys
+        if one.source == here and (not is_node or call.actor == f"node:{one.target}")
+    )
+    if group is None or not group.image or not is_wanted or call.api.volumes is None:
+        raise Problem("not_found", "this node has no such task with a standby on the caller")
+    have = call.query.get("have", "")
+    archive = await call.api.volumes.image_archive(canonical(group.image), have)
+    if archive is None:
+        return web.Response(status=HTTPStatus.NOT_MODIFIED)
+    response = web.StreamResponse()
+    response.content_type = "application/x-tar"
+    return await relay(call, response, archive, follow=False)

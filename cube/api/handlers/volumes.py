@@ -15,14 +15,14 @@ from cube.api import forwarding, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
-from cube.api.handlers.storage.space import read_from
+from cube.api.forwarding import read_from
+from cube.api.handlers.forecast import standby_views
 from cube.api.lookup import CANDIDATES_MAX, find_node, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import (
     backup_failure_view,
     failover_view,
     last_backup_view,
-    standby_view,
 )
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
@@ -72,9 +72,10 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     page, following = query.sorted_page(volumes, _key, call.query)
     intervals = _backup_intervals(state, {volume.node_id for volume in page})
     now_ms = call.api.now_ms()
+    watched = watched_sets(state, now_ms)
     standbys = {
-        (one.volume_set.node_id, name): standby_view(state, one, now_ms)
-        for one in watched_sets(state, now_ms)
+        (one.volume_set.node_id, name): view
+        for one, view in zip(watched, await standby_views(call, watched, now_ms), strict=True)
         for name in one.volume_set.named_volumes
     }
     views = tuple(

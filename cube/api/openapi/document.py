@@ -84,8 +84,9 @@ _ERROR_STATUSES = {
     Kind.WRITE: frozenset({409, 503, 504}),
 }
 _FORWARDED_ROUTES = re.compile(
-    r"/v1/(tasks|nodes)/{\w+}/(logs|stats|exec|ports/.*|signal|.*volume.*|gc|debug)|/v1/jobs/{job}/tags"
-    r"|/v1/volumes/{volume}/(move|restore|import|export)|/v1/volume-operations/{operation}/archive"
+    r"/v1/(tasks|nodes)/{\w+}/(logs|stats|exec|ports/.*|signal|.*volume.*|gc|debug|absent)"
+    r"|/v1/jobs/{job}/tags|/v1/volumes/{volume}/(move|restore|import|export)"
+    r"|/v1/volume-operations/{operation}/archive"
 )
 
 

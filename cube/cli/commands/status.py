@@ -9,6 +9,7 @@ import click
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
+from cube.cli.commands.jobs.plan_lose import print_verdict
 from cube.cli.commands.tasks.ps import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
@@ -56,6 +57,8 @@ def _print_cluster(settings: Settings, client: Client) -> None:
     _print_reserved_resources(nodes)
     if cluster.last_backup_at:
         out(f"Last backup {age(cluster.last_backup_at)} ago")
+    if jobs:
+        print_verdict(client)
     print_problems(client.attention(), "cube status")
     if jobs:
         out()

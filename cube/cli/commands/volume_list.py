@@ -232,6 +232,8 @@ def _standby_loss(standby: StandbyView) -> str:
     if standby.outlook:  # the loss no longer grows with the age
         return f"lose writes after {utc_time(standby.good_until)}"
     who = "fails over by itself" if standby.automatic else "Cube asks first"
+    if not standby.keeps_quorum:
+        who = "no quorum, so no failover"
     return f"lose the last {age(standby.good_until)}; {who}"
 
 

@@ -56,6 +56,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     - `failure`: why the last round failed, or None if it succeeded.
     - `salvage_id`: the suffix of the spare, if a failover found that the good copy was deleted.
       The spare may be half-written, so it is never started, but it may be the only data left.
+    - `missing_image`: an image of the set's tasks that `target` has failed to get.
     """
 
     id: str
@@ -70,6 +71,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0  # consecutive failed rounds
     failed_failovers: int = 0  # see FAILOVER_ATTEMPTS_MAX
     salvage_id: str = ""
+    missing_image: str = ""
 
     @property
     def copy_ids(self) -> tuple[str, str]:
@@ -155,7 +157,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     With neither `copy` nor `failure`, only the number advances. A node sends such a command before
     its first round, so that a delayed command of an earlier agent cannot swap the copies while this
     agent is writing to the spare. A failed round names in `deleted` the volumes whose good copy
-    no longer exists.
+    no longer exists. Every record sets Standby.missing_image.
     """
 
     id: str
@@ -164,6 +166,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     age_ms: int = 0
     failure: VolumeFailure | None = None
     deleted: tuple[str, ...] = ()
+    missing_image: str = ""
 
 
 class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):

@@ -93,6 +93,8 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     losses: tuple[str, ...] = ()
     # the volumes from Docker Compose that the job would take over; send them as `adopt`
     adopts: tuple[str, ...] = ()
+    # some hosts without which the job would stay down
+    risks: tuple[HostForecastView, ...] = ()
 
 
 class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):

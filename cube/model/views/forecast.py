@@ -58,6 +58,12 @@ class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     index: int
 
 
+class JobRisksView(msgspec.Struct, frozen=True):
+    """Some hosts without which a job would stay down. This is left empty in a large cluster."""
+
+    hosts: tuple[HostForecastView, ...]
+
+
 class AbsentView(msgspec.Struct, frozen=True):
     """The images and host paths that jobs use, and that a node does not have."""
 

@@ -38,7 +38,8 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     copied together.
 
     `automatic` is true if Cube would fail over without asking if the node were lost now. While the
-    volume's node is down or removed, `outlook` says when it will, or why it will not.
+    volume's node is down or removed, `outlook` says when it will, or why it will not. Unless the
+    cluster `keeps_quorum` without that node, not even a manual failover is possible.
     """
 
     status: str
@@ -54,6 +55,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     failover_after: float = 0.0
     problem: str = ""
     outlook: str = ""
+    keeps_quorum: bool = True
 
 
 class FailoverView(msgspec.Struct, frozen=True, kw_only=True):

@@ -80,12 +80,6 @@ def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -
     return f"Cube does not fail over by itself, because {why}"
 
 
-def is_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -> bool:
-    """Return True if the set would fail over by itself if its node were lost now."""
-    blocker = failover_outlook(state, watched.volume_set, now_ms).blocker
-    return blocker in (None, Blocker.NODE_UP)
-
-
 def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
     """Return the command to run next, with its effect, for a set whose node is gone."""
     assert watched.copy is not None
@@ -108,6 +102,11 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
     if standby is None or watched.is_home_gone or not any(slots_in_use(state, volume_set)):
         return ""
     target = state.nodes[standby.target]
+    if image := standby.missing_image:
+        return (
+            f"the volume cannot fail over, because {target.name} cannot get the image {image}; "
+            f"pull or load it there, or store it in the cluster with cube image push {image}"
+        )
     reasons = lasting_obstacles(state, volume_set, target, now_ms)
     # If another node can have the standby, the home is about to choose it.
     if not reasons or standby_target(state, volume_set, now_ms) is not target:

@@ -12,6 +12,7 @@ import msgspec
 
 from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
+from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
@@ -131,7 +132,8 @@ def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
 def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome:
     if rejection := _round_refusal(draft, standby, body):
         return rejection
-    after = msgspec.structs.replace(standby, round=body.round)
+    image = body.missing_image[:REFERENCE_CHARS_MAX]
+    after = msgspec.structs.replace(standby, round=body.round, missing_image=image)
     if body.copy is not None and (missing := draft.storage.missing(standby.source, standby.names)):
         failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
         body = msgspec.structs.replace(body, copy=None, failure=failure)

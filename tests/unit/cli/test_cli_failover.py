@@ -159,17 +159,39 @@ async def test_every_view_of_a_lost_node_names_the_same_second(
 
 
 @pytest.mark.parametrize(
-    ("max_loss_ms", "who"), [(0, "Cube asks first"), (90_000, "fails over by itself")]
+    ("max_loss_ms", "voter", "who"),
+    [
+        (0, "n1", "Cube asks first"),
+        (90_000, "n1", "fails over by itself"),
+        (90_000, "n2", "no quorum, so no failover"),
+    ],
 )
-async def test_list_shows_the_standby_and_who_starts_a_failover(max_loss_ms: int, who: str) -> None:
+async def test_list_shows_the_standby_and_who_starts_a_failover(
+    max_loss_ms: int, voter: str, who: str
+) -> None:
     world = shop(max_loss_ms=max_loss_ms)
     second = copy_to_n1(world)
     async with served(world) as api:
+        api.cluster.voters = (voter,)
         table = (await cube(api, "volume ls")).out
         (item,) = json.loads((await cube(api, "volume ls -o json")).out)["items"]
     assert "n1, " in table and who in table
     assert item["loss"] == "since_standby"
     assert item["standby"]["good_until"] == second.replace(" UTC", ".000Z").replace(" ", "T")
+
+
+async def test_failover_without_a_quorum_points_to_recovery_and_calls_no_dead_node_ready(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    async with served(world) as api:
+        api.cluster.voters, api.cluster.leader = ("n2",), None
+        alive = [one for one in api.cluster.members() if one.name == "n1"]
+        monkeypatch.setattr(api.cluster, "members", lambda: alive)
+        problem = await api.problem("GET", "/v1/volumes/data/failover", 409)
+    assert problem["detail"] == "the cluster has no quorum without n2, so nothing can fail over"
+    assert "cube cluster recover" in str(problem["hint"])
 
 
 async def test_failover_is_refused_with_the_reason(api: Served) -> None:

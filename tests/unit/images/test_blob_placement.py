@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import immutables
 import msgspec
 import pytest
 from hypothesis import given
@@ -23,13 +24,14 @@ from cube.images.core.blob_placement import (
     places,
     ranked,
     share_of,
+    sole_copies,
     upkeep,
 )
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import NodeId
-from cube.model.images.repository import Blob
+from cube.model.images.repository import Blob, PushedImage, Repository
 from cube.model.lifecycle import NodeStatus
 from tests.support.builders import TERM, World, node_facts
 
@@ -188,3 +190,16 @@ def test_capacity_warning_names_the_nodes_with_no_space_for_images() -> None:
     assert disk_full_warning(many.state.nodes) == (
         "no room for more images on 5 nodes (n1: full; n2: full; n3: full; and 2 more)"
     )
+
+
+def test_image_has_a_sole_copy_only_if_no_second_node_can_hold_its_blobs() -> None:
+    world = World()
+    image = PushedImage(digest=DIGESTS[0], media_type="", blobs=(Blob(DIGESTS[0], 1),))
+    repositories = immutables.Map(shop=Repository(name="shop", images=(image,)))
+
+    def found() -> frozenset[tuple[str, NodeId]]:
+        return sole_copies(msgspec.structs.replace(world.state, repositories=repositories))
+
+    assert found() == frozenset()
+    world.do(c.RegisterNode(node_facts("n2", 2, images_full="its disk is full")))
+    assert found() == {(DIGESTS[0], world.state.node_names["n1"])}

@@ -7,9 +7,10 @@ import asyncio
 import pytest
 
 from cube.asyncutil.turns import Turns
+from cube.images.image_gc_loop import wanted_images
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.errors import OutcomeUnknown, VolumeFailed
+from cube.model.errors import DriverFailed, OutcomeUnknown, VolumeFailed
 from cube.model.job import DriverName, MountSpec, MountType, VolumeOptions
 from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import NodeStatus
@@ -21,6 +22,7 @@ from cube.model.volume_contents import launch_copies
 from cube.model.volume_sets import may_freeze
 from cube.ports.cluster import Proposed
 from cube.ports.standbys import RoundResult
+from cube.scheduler.why.standbys import standby_warnings
 from cube.volumes.standby_loop import StandbyLoop
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
@@ -60,6 +62,7 @@ class Rounds:
         self.transfer = CountingTransfer(self.standby, self.source, self.disk, fill_s=1.0)
         self.delayed: list[c.Body] | None = None  # if set, proposals end up here
         self.pulled: list[int] = []
+        self.pull_error = ""
         caught_up = asyncio.Event()
         caught_up.set()
         self.loop = StandbyLoop(
@@ -92,6 +95,8 @@ class Rounds:
 
     async def _pull(self, state: ClusterState, task: Task) -> None:
         self.pulled.append(task.version)
+        if self.pull_error:
+            raise DriverFailed(self.pull_error, "cannot pull", transient=False)
 
 
 @virtual
@@ -235,3 +240,25 @@ async def test_long_work_gives_up_its_turn_but_counts_towards_the_total() -> Non
 
     await asyncio.gather(work(100), work(1), work(200), work(1))
     assert began == [0, 5, 6, 100]
+
+
+@pytest.mark.parametrize(("code", "reported"), [("image_missing", "db:1"), ("engine_down", "")])
+@virtual
+async def test_image_that_cannot_be_had_is_reported_until_it_arrives(
+    code: str, reported: str
+) -> None:
+    rounds = Rounds(standby_ms=3_600_000)
+    rounds.pull_error = code
+    await asyncio.sleep(10)
+    assert rounds.standby.missing_image == reported
+    warnings = "".join(standby_warnings(rounds.machine.state, rounds.machine.now_ms))
+    assert ("b cannot get the image db:1" in warnings) == bool(reported)
+    rounds.pull_error = ""
+    await asyncio.sleep(70)
+    assert (rounds.standby.missing_image, rounds.transfer.fills) == ("", 1)
+
+
+@virtual
+async def test_images_of_a_standbys_tasks_are_kept_from_garbage_collection() -> None:
+    rounds = Rounds()
+    assert wanted_images(rounds.machine.state, rounds.target) == {"docker.io/library/db:1"}

@@ -16,7 +16,7 @@ from cube.api import render
 from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
-from cube.api.handlers.forecast import surroundings
+from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.jobs import COMPOSE, origin_of, read_job
 from cube.api.handlers.storage import adoption
@@ -82,10 +82,11 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
     lost = () if edited is not None else _losses(call, spec)
+    risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
         plan = _job_plan(state, spec, notes, lost, found)
-        return msgspec.structs.replace(plan, adopts=data.names)
+        return msgspec.structs.replace(plan, adopts=data.names, risks=risks)
 
     return await _dry_run_reply(call, state, command, view)
 

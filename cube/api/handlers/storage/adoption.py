@@ -18,8 +18,8 @@ import msgspec
 from cube.api import forwarding
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, refused
+from cube.api.forwarding import read_from
 from cube.api.handlers.storage.plans import has_engine
-from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import find_node
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node

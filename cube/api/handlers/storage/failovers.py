@@ -5,6 +5,7 @@ from __future__ import annotations
 from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.handlers.forecast import voters_of
 from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import choose_node, find_volume
 from cube.api.handlers.storage.operations import new_operation_id, start_operation
@@ -28,6 +29,7 @@ from cube.model.volume_sets import VolumeSet
 
 async def plan_failover(call: Call) -> Reply[FailoverPlan]:
     """Show which writes a failover to a volume's standby would give up. Nothing is changed."""
+    _check_quorum(call)
     return call.json(_plan(call.state, new_operation_id(call), call.path("volume"))[1])
 
 
@@ -37,11 +39,29 @@ async def fail_over_volume(call: Call) -> Reply[OperationView]:
     The volume's node must be down or removed, or have lost the data. What it has is set aside, not deleted.
     """
     data = await read_empty_body(call)
+    _check_quorum(call)
 
     async def make_request(id_: str) -> StartVolumeOperation:
         return _plan(call.state, id_, call.path("volume"))[0]
 
     return await start_operation(call, data, make_request)
+
+
+def _check_quorum(call: Call) -> None:
+    """Raise Problem without a quorum, because the state then still shows a dead node as ready."""
+    cluster = call.api.cluster
+    voters = voters_of(cluster)
+    if cluster.log_status().leader is None and not voters.keeps_quorum(""):
+        nodes = call.state.nodes.values()
+        names = listed(
+            sorted(n.name for n in nodes if n.facts.member in voters.silent), NAMES_SHOWN_MAX
+        )
+        raise Problem(
+            "refused",
+            f"the cluster has no quorum without {names}, so nothing can fail over",
+            hint=f"bring {names} back    (loses nothing)\n"
+            "cube cluster recover    (on a surviving host, if that is impossible; then fail over)",
+        )
 
 
 def _plan(

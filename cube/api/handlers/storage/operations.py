@@ -18,17 +18,17 @@ from cube.api import forwarding, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.forwarding import read_from
+from cube.api.handlers.forecast import standby_views
 from cube.api.handlers.storage import plans
 from cube.api.handlers.storage.lookup import find_any_volume, find_volume, require_repository
 from cube.api.handlers.storage.snapshots import read_snapshots
-from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import shown
 from cube.api.render_volumes import (
     failover_view,
     operation_view,
     set_aside_view,
     snapshot_view,
-    standby_view,
 )
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
@@ -251,6 +251,8 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
     # Other nodes may have a separate volume with the same name. Exclude their history.
     others = {record.node_id for record in records_named(state, name)} - {data.node_id}
     series = {state.storage.data_of(node_id, name).series for node_id in others}
+    watched = watched_set(state, volume_set, now_ms)
+    standbys = await standby_views(call, [watched] if watched else [], now_ms)
     history = VolumeHistory(
         name=name,
         node_name=node,
@@ -269,7 +271,7 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
             if copy.name == name and copy.node_id in state.nodes and copy.node_id not in others
         ),
         repository_failure=failure,
-        standby=standby_view(state, watched_set(state, volume_set, now_ms), now_ms),
+        standby=standbys[0] if standbys else None,
         failovers=tuple(map(failover_view, failovers_of(state, data.node_id, name))),
     )
     return call.json(history)

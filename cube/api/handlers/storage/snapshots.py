@@ -9,7 +9,8 @@ import msgspec
 
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
-from cube.api.handlers.storage.space import FORWARDING_S, read_from
+from cube.api.forwarding import read_from
+from cube.api.handlers.storage.space import FORWARDING_S
 from cube.model.cluster import Node
 from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
-from http import HTTPStatus
-from typing import TypeVar
-
-import aiohttp
-import msgspec
+from collections.abc import Sequence
 
 from cube.api import forwarding
 from cube.api.call import Call, Reply
@@ -19,15 +13,12 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, OperationKind
-from cube.model.views.answers import ProblemView
 from cube.model.views.volumes import VolumeSpace
 from cube.model.volume_sets import sets_on
 from cube.ports.volumes import LocalVolumes, VolumeUsage
 
 MEASURE_TIMEOUT_S = 6.0  # volumes that take longer are reported as unmeasured
 FORWARDING_S = 2.0  # the extra time allowed for asking another node
-
-View = TypeVar("View")
 
 
 async def show_space(call: Call) -> Reply[VolumeSpace]:
@@ -43,7 +34,7 @@ async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> Volum
         path = f"/v1/nodes/{node.id}/volume-space"
         parameters = {} if names is None else {"volumes": ",".join(names)}
         limit_s = MEASURE_TIMEOUT_S + FORWARDING_S
-        return await read_from(call, node, path, VolumeSpace, limit_s, parameters)
+        return await forwarding.read_from(call, node, path, VolumeSpace, limit_s, parameters)
     # Measure only the volumes in the cluster state, because Docker may hold unrelated ones.
     known = [name for name in _engine_names(call.state, node) if names is None or name in names]
     try:
@@ -96,26 +87,3 @@ async def _measure(
         files={name: usage.files for name, usage in usages.items() if usage is not None},
         unmeasured=tuple(name for name in names if name not in usages),
     )
-
-
-async def read_from(
-    call: Call,
-    node: Node,
-    path: str,
-    shape: type[View],
-    limit_s: float,
-    parameters: Mapping[str, str] | None = None,
-) -> View:
-    """Read a view from another node. Raise Problem if that fails or takes too long."""
-    try:
-        async with (
-            asyncio.timeout(limit_s),
-            forwarding.opened(call, node, path, parameters=parameters, only_views=True) as upstream,
-        ):
-            status, body = upstream.status, await forwarding.read_short(upstream)
-        if status == HTTPStatus.OK:
-            return msgspec.json.decode(body, type=shape)
-        problem = msgspec.json.decode(body, type=ProblemView)
-    except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError) as error:
-        raise forwarding.unreachable(node, error) from None
-    raise Problem("driver_failed", problem.detail, hint=problem.hint)

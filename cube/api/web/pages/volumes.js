@@ -137,7 +137,7 @@ function loss({ backup, standby }) {
   const at = standby?.good_until;
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
   if (standby.outlook) return `lose writes after ${at.slice(0, 19).replace("T", " ")} UTC`;
-  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : "Cube asks first"}`;
+  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : standby.keeps_quorum === false ? "no quorum, so no failover" : "Cube asks first"}`;
 }
 
 function Running({ operation }) {

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import click
 
-from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host
+from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host, risk_lines
 from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
@@ -150,6 +150,8 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
     _print_explanations_and_cutoff(found.explanations, found.cut, lambda line: out(advice(line)))
     if found.fails:
         out(f"the rollout would fail: {clean(found.fails)}")
+    for line in risk_lines(found.risks) if code != OK else ():
+        out(line)
     for other in found.others:
         out()
         out(f"also changed: {other.job}")

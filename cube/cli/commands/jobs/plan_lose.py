@@ -1,10 +1,15 @@
-"""Print the forecast of hosts' losses, for `cube plan lose` and `cube status`."""
+"""Print the forecast of hosts' losses, for `cube plan`, `cube status` and `cube run`."""
 
 from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, OK, clean
 from cube.cli.output import Style, note, out, print_json_result
+from cube.client.client import Client
+from cube.client.errors import ClientError
 from cube.model.units import format_duration, listed
 from cube.model.views.forecast import (
     COMES_BACK,
@@ -15,6 +20,7 @@ from cube.model.views.forecast import (
 )
 
 NAMES_SHOWN_MAX = 20
+RISKS_SHOWN_MAX = 3
 _COLORS = {STAYS_UP: "green", COMES_BACK: "yellow", STAYS_DOWN: "red"}
 
 
@@ -68,3 +74,31 @@ def describe_group(job: str, group: GroupForecastView) -> str:
     if group.loses_ms is not None:
         text += f", without the last {format_duration(max(1000, group.loses_ms))} of writes"
     return f"{text}: {group.reason}" if group.reason else text
+
+
+def print_verdict(client: Client) -> None:
+    """Print the forecast in one line, unless the agent cannot give it, as an older one cannot."""
+    with contextlib.suppress(ClientError):
+        found = client.forecast(is_brief=True)
+        out(f"Forecast  {clean(found.verdict)}{'' if found.survives else ' (cube plan lose)'}")
+
+
+def note_risks(client: Client, job: str) -> None:
+    """Say which of the job's groups would stay down if a host died, if the agent can tell."""
+    with contextlib.suppress(ClientError):
+        for line in risk_lines(client.job_risks(job).hosts):
+            note(line)
+
+
+def risk_lines(hosts: Iterable[HostForecastView]) -> list[str]:
+    lines = [
+        clean(
+            f"if {host.node} dies, {job.job}/{one.group} stays down: {one.reason}; fix: {one.fix}"
+        )
+        for host in hosts
+        for job in host.jobs
+        for one in job.groups
+        if one.outcome == STAYS_DOWN
+    ]
+    more = ["cube plan lose shows the rest"] if len(lines) > RISKS_SHOWN_MAX else []
+    return lines[:RISKS_SHOWN_MAX] + more

@@ -13,6 +13,7 @@ import click
 
 from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job_runs import next_run
+from cube.cli.commands.jobs.plan_lose import note_risks
 from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
@@ -125,6 +126,8 @@ def run_command(
         raise
     if directory:
         note(directory)
+    if detach:
+        note_risks(client, changed.name)
     follow(settings, client, changed, "submitted", began=time.monotonic(), detach=detach)
 
 
@@ -313,8 +316,14 @@ def follow(
         state = "running" if any(group.running for group in job.groups.values()) else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
     _print_result(settings, client, job.name, message)
+    _advise(client, job, is_submitted=verb == "submitted")
+
+
+def _advise(client: Client, job: JobView, *, is_submitted: bool) -> None:
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
+    if is_submitted:
+        note_risks(client, job.name)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
 
 

@@ -1,0 +1,113 @@
+"""Copy an image that no registry has from a volume's home to its standby, with save and load.
+
+A copy gets a second tag, which marks it as Cube's. Only such an image is replaced when the home's
+changes, because any other image of that name may be there for a reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import AsyncIterator
+from functools import partial
+from http import HTTPStatus
+from urllib.parse import quote
+
+import aiohttp
+
+from cube.cluster.adapters.http_peers import HttpPeers
+from cube.drivers.docker import image_store
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, connect, open_stream
+from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
+from cube.drivers.docker.engine.failures import error_of
+from cube.model.errors import DriverFailed
+
+STALL_S = 600.0  # the engine writes out a whole image before it sends or unpacks anything
+MARKS = "cube.invalid/standby-copy"  # a reserved domain (RFC 2606), so no pull can create it
+
+
+def _failed(cause: str) -> DriverFailed:
+    return DriverFailed("image_not_copied", f"cannot copy the image: {cause}", transient=True)
+
+
+def _mark_of(image: str) -> str:
+    return hashlib.sha256(image.encode()).hexdigest()
+
+
+async def fingerprint(engine: Engine, image: str) -> str:
+    """Return a text that identifies the image on any kind of engine, or "" if it is not here."""
+    found = await engine.call(partial(image_store.inspect, reference=image))
+    if found is None:
+        return ""
+    # An image's id depends on the engine's kind of image store.
+    parts = (found.get("Created") or "", *((found.get("RootFS") or {}).get("Layers") or ()))
+    return hashlib.sha256(" ".join(parts).encode()).hexdigest()
+
+
+async def save(engine: Engine, image: str) -> AsyncIterator[bytes]:
+    """Yield an archive of the image. Raise DriverFailed on failure."""
+    try:
+        path = f"/images/{quote(image)}/get"
+        async with open_stream(engine, "GET", path, idle_timeout_s=STALL_S) as connection:
+            if not connection.is_ok:
+                raise await connection.problem()
+            async for chunk in connection.body():
+                yield chunk
+    except STREAM_ERRORS as error:
+        raise _failed(describe(error)) from None
+
+
+async def _load(engine: Engine, chunks: AsyncIterator[bytes]) -> None:
+    version = (await engine.connected_client()).api_version
+    headers = {"Content-Type": "application/x-tar", "Transfer-Encoding": "chunked"}
+    connection = await connect(engine)
+    try:
+        connection.idle_timeout_s = STALL_S
+        await connection.begin("POST", f"/v{version}/images/load?quiet=1", headers)
+        async for chunk in chunks:
+            async with asyncio.timeout(STALL_S):
+                await connection.send(chunk)
+        await connection.send(b"")
+        await connection.read_head()
+        if not connection.is_ok:
+            raise await connection.problem()
+        async for line in connection.lines():
+            if b'"error"' in line:
+                raise _failed(error_of(line))
+    finally:
+        await connection.close()
+
+
+class ImageCopier(HttpPeers):
+    """A client for one copy, which closes itself afterwards."""
+
+    async def copy(self, engine: Engine, address: str, task_id: str, image: str) -> None:
+        """Copy the image of a task from its node at `address`, unless this engine has it.
+
+        `image` is a canonical name with a tag. Raise DriverFailed on failure.
+        """
+        mark = _mark_of(image)
+        have = await fingerprint(engine, image)
+        if have and have != await fingerprint(engine, f"{MARKS}:{mark}"):
+            return
+        url = f"{self._scheme}://{address}/v1/internal/tasks/{task_id}/image"
+        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=STALL_S)
+        try:
+            async with (
+                contextlib.aclosing(self),
+                self._open().get(
+                    url, params={"have": have}, timeout=timeout, allow_redirects=False
+                ) as response,
+            ):
+                if response.status == HTTPStatus.NOT_MODIFIED:
+                    return
+                if response.status != HTTPStatus.OK:
+                    raise _failed(f"{address} answered {response.status}")
+                await _load(engine, response.content.iter_any())
+        except (aiohttp.ClientError, *STREAM_ERRORS) as error:
+            raise _failed(describe(error)) from None
+        await engine.call(lambda client: client.tag(image, MARKS, mark))
+
+    async def aclose(self) -> None:
+        await self.close()

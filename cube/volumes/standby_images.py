@@ -1,0 +1,45 @@
+"""Get the images that a failover would need onto a standby's node."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from cube.model.cluster import ClusterState
+from cube.model.errors import DriverFailed
+from cube.model.images.references import canonical, digest_in
+from cube.model.task import Task
+from cube.volumes.moves import PullImage
+
+# A function of a node's address, a task's id and its image. It raises DriverFailed.
+CopyImage = Callable[[str, str, str], Awaitable[None]]
+
+_log = logging.getLogger(__name__)
+
+
+async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, task: Task) -> None:
+    """Pull the task's image, or copy it from the task's node if no registry has it.
+
+    Raise DriverFailed if the task could not start on this node.
+    """
+    group, home = state.group_of(task), state.nodes.get(task.node_id)
+
+    async def copy_from_home() -> None:
+        # A copy would lose its digest, and only a tag may be used in place of one.
+        if group and home and group.image and not digest_in(group.image):
+            try:
+                await copy(home.facts.http_address, task.id, canonical(group.image))
+            except DriverFailed as error:
+                _log.info("standby_image_not_copied task=%s cause=%r", task.name, str(error))
+
+    # The image was built or loaded on the home. A registry's image of that name would be another.
+    is_local = bool(task.started_at_ms) and not state.digest_for(task)
+    if is_local:
+        await copy_from_home()
+    try:
+        await pull(state, task)
+    except DriverFailed as error:
+        if is_local or error.code != "image_missing":
+            raise
+        await copy_from_home()
+        await pull(state, task)

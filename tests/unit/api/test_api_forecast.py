@@ -1,0 +1,128 @@
+"""Tests for /v1/forecast, and for the commands that mention it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cube.api.handlers import forecast as handlers
+from cube.api.security.auth import Access
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.forecast import Forecast, Surroundings
+from cube.model.ids import NodeId
+from cube.model.job import DriverName
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.served import served
+from tests.support.builders import World, group, job, job_spec, node_facts
+from tests.support.volume_operations import volumes
+from tests.unit.api.security.test_api_auth import SECRET, bearer
+from tests.unit.cli.jobs.test_cli_plan import cube
+
+SURVIVES = "every job survives the loss of any one host"
+DATABASE = """
+name = "db"
+type = "service"
+[groups.g]
+image = "db:1"
+mounts = [{type = "volume", source = "data", target = "/data"}]
+"""
+AUTOMATIC = '[volumes.data]\nstandby = "10s"\nmax_loss = "1m"\n'
+
+
+def three() -> World:
+    return World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
+
+
+class Counting(FakeCluster):
+    """A cluster that counts its forecasts, each of which waits until `may_end` is set."""
+
+    count = 0
+    may_end: asyncio.Event | None = None
+
+    async def forecast(
+        self, state: ClusterState, surroundings: Surroundings, only: NodeId | None = None
+    ) -> Forecast:
+        self.count += 1
+        if self.may_end is not None:
+            await self.may_end.wait()
+        return await super().forecast(state, surroundings, only)
+
+
+async def test_status_shows_the_verdict_and_computes_it_once_per_state() -> None:
+    world = three()
+    world.running(job_spec("shop"), "n1")
+    async with served(world, cluster_type=Counting) as api:
+        assert isinstance(api.cluster, Counting)
+        for _ in range(2):
+            assert f"Forecast  {SURVIVES}" in (await cube(api, "status"))[1]
+        assert api.cluster.count == 1
+        world.running(job("db", {"g": group(mounts=volumes("data"))}), "n2")
+        line = "Forecast  db would stay down without n2 (cube plan lose)"
+        assert line in (await cube(api, "status"))[1]
+
+
+async def test_slow_forecast_of_a_large_cluster_goes_on_after_the_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(handlers, "LARGE", 0)
+    world = three()
+    world.running(job_spec("shop"), "n1")
+    async with served(world, cluster_type=Counting) as api:
+        assert isinstance(api.cluster, Counting)
+        api.cluster.may_end = asyncio.Event()
+        first: Any = await api.get("/v1/forecast?brief=1")
+        assert (first["survives"], first["verdict"]) == (False, "not known yet")
+        monkeypatch.setattr(handlers, "LARGE_WAIT_S", 60)
+        api.cluster.may_end.set()
+        second: Any = await api.get("/v1/forecast?brief=1")
+        assert (second["verdict"], api.cluster.count) == (SURVIVES, 1)
+
+
+async def test_forecast_asks_the_other_nodes_for_an_image_that_no_registry_has() -> None:
+    world = World()
+    world.running(job("shop", {"g": group(driver=DriverName.DOCKER, image="shop:1")}), "n1")
+    async with served(world) as api, served(world, "n2") as other:
+        api.cluster.voters = ("n2",)
+        for lacks, outcome in (set[str](), "comes_back"), ({"shop:1"}, "stays_down"):
+            other.local_tasks.lacks = lacks
+            found: Any = await api.get("/v1/forecast")
+            assert found["hosts"][0]["jobs"][0]["outcome"] == outcome
+
+
+async def test_app_token_gets_the_forecast_of_its_own_jobs_only() -> None:
+    world = three()
+    world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
+    world.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    world.running(job_spec("shop"), "n1")
+    world.running(job("bank", {"g": group(mounts=volumes("data"))}), "n1")
+    async with served(world, access=Access(tokens=True)) as api:
+        found: Any = await api.get("/v1/forecast", 200, **bearer("0000000a"))
+        await api.get("/v1/jobs/bank/forecast", 404, **bearer("0000000a"))
+    assert (found["survives"], "bank" in str(found), "shop" in str(found)) == (True, False, True)
+
+
+@pytest.mark.parametrize("verb", [("plan",), ("run", "--detach")])
+@pytest.mark.parametrize(
+    ("options", "voters", "risk"),
+    [
+        ("", None, "db/g stays down: volume data is only on n"),
+        (AUTOMATIC, None, ""),
+        (AUTOMATIC, ("n3",), "if n3 dies, db/g stays down: "),
+    ],
+)
+async def test_plan_and_run_name_the_hosts_that_the_new_job_cannot_do_without(
+    verb: tuple[str, ...], options: str, voters: tuple[str, ...] | None, risk: str, tmp_path: Path
+) -> None:
+    (tmp_path / "db.toml").write_text(DATABASE + options)
+    async with served(three()) as api:
+        api.cluster.voters = voters
+        _, out, err = await cube(api, *verb, str(tmp_path / "db.toml"))
+    text = "\n".join([*out, err])
+    assert ("stays down" in text, risk in text) == (bool(risk), True), text
