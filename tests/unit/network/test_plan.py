@@ -25,6 +25,7 @@ from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings, servi
 from cube.network.core.plan import Planner
 from cube.network.core.values import (
     DnsClient,
+    DownHost,
     Endpoint,
     HostPort,
     Peer,
@@ -153,6 +154,17 @@ def test_tasks_on_a_down_node_are_not_service_endpoints() -> None:
     cluster.do(c.SetNodeStatus(1, NodeId("id-n2"), NodeStatus.DOWN))
     service = cluster.service("n1", "shop", "db")
     assert (service.endpoints, service.tasks) == ((), ())
+
+
+def test_plan_lists_the_host_of_a_down_node_with_the_ports_of_its_lost_tasks() -> None:
+    cluster = MeshCluster("n1", "n2", "n3", mesh_facts("m1", advertise="host-n1"))
+    cluster.submit(job("shop", {"db": container(ports={"sql": PortSpec(5432, host=6432)})}))
+    cluster.run("shop", "db", "n2")
+    assert cluster.plan("n1").ready_since_ms
+    for name, status in (("n2", "down"), ("n3", "suspect"), ("m1", "down")):
+        cluster.do(c.SetNodeStatus(1, NodeId(f"id-{name}"), NodeStatus(status)))
+    assert cluster.plan("n1").down_hosts == (DownHost("host-n2", 7700, frozenset({6432})),)
+    assert cluster.plan("n2").ready_since_ms == 0
 
 
 def test_stopped_job_keeps_its_names_and_address_but_has_no_endpoints() -> None:
