@@ -96,7 +96,7 @@ def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
             "the survivor shows both tasks as ended",
             lambda: (
                 wanted.items()
-                <= {(one["node_name"], one["state"]) for one in cluster.tasks("leased", survivor)}
+                <= {(one["node_name"], one["state"]) for one in survivor.get("/v1/tasks")["items"]}
             ),
         )
         status = cluster.cube("status", at=survivor).stdout
