@@ -98,7 +98,7 @@ def trimmed(state: ClusterState) -> tuple[ClusterState, Omitted]:
 def shortfall(job: Job, status: JobStatus, gaps: Sequence[Gap]) -> Finding | None:
     """Return the one finding that sums up a job's gaps, or None if there are none."""
     unexpected = [gap for gap in gaps if not gap.is_expected]
-    gaps = [gap for gap in unexpected if gap.cause_on is None] or unexpected or gaps
+    gaps = sorted(unexpected or gaps, key=lambda gap: gap.cause_on is not None)
     is_over = status is JobStatus.FAILED and job.spec.type is JobType.BATCH and not job.parent
     if not gaps and not is_over:
         return None

@@ -105,4 +105,3 @@ def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
 
         cluster.start(voter)
         cluster.wait_for("the all-clear", lambda: f"resolved: {lost}" in "\n".join(hook.titles))
-        print(status, hook.messages)
