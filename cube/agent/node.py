@@ -290,6 +290,7 @@ class Node:
             volumes=self.volume_watch,
             on_started=measuring.measures.started,
             on_lease_wanted=self._on_lease_wanted,
+            on_engine_changed=self._driver_facts.outdated.set,
             on_checked=self.local_tasks.checks.note,
         )
 

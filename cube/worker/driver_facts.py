@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+from cube.asyncutil.timeouts import within
 from cube.model.launch import DriverInfo
 from cube.ports.driver import Driver
 
@@ -32,6 +33,7 @@ class DriverFacts:
         self._adjust = adjust
         self.infos: dict[str, DriverInfo] = {}
         self.known = asyncio.Event()
+        self.outdated = asyncio.Event()  # set this to bring the next refresh forward
 
     async def refresh(self) -> bool:
         """Query all drivers concurrently, and return True if any status has changed."""
@@ -61,5 +63,6 @@ class DriverFacts:
         while True:
             if await self.refresh():
                 await on_change(self.infos)
-            await asyncio.sleep(pause_ms / 1000)
+            await within(pause_ms / 1000, self.outdated.wait())
+            self.outdated.clear()
             pause_ms = min(pause_ms * 2, refresh_ms)

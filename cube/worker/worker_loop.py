@@ -112,6 +112,7 @@ class WorkerLoop:
         volumes: VolumeWatch | None = None,
         on_started: Callable[[str, str, float], None] = lambda _driver, _step, _seconds: None,
         on_lease_wanted: Callable[[], None] = lambda: None,
+        on_engine_changed: Callable[[], None] = lambda: None,
         on_checked: Callable[[do.Probe, i.ProbeResult, int], None] = lambda *_: None,
     ) -> None:
         """Create the loop.
@@ -125,8 +126,9 @@ class WorkerLoop:
         sees a secret. `on_started` receives the time that a driver took to prepare or start a task.
         `on_lease_wanted` is called when the first task needs a lease; on_leased() should follow
         soon. `on_checked` receives each health check result and its duration in milliseconds.
+        `on_engine_changed` is called when an engine stops responding, and when it is back.
         """
-        self._on_started = on_started
+        self._on_started, self._on_engine_changed = on_started, on_engine_changed
         self.attachments, self.interruptions = Attachments(states), Interruptions()
         self._worker = worker
         self._node_id = node_id
@@ -199,8 +201,11 @@ class WorkerLoop:
                     if self._wake_at_ms is not None and now_ms >= self._wake_at_ms:
                         self._wake_at_ms = None
                     self.recent.append((now_ms, inputs))
+                    silent = self._worker.silent_drivers
                     for instruction in self._worker.step(inputs, now_ms):
                         self._carry_out(instruction)
+                    if self._worker.silent_drivers != silent:
+                        self._on_engine_changed()
                     self._keep_failures()
                     self._update_lease_demand()
                     self._update_holds()

@@ -28,7 +28,14 @@ from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.footprints import Footprints
 from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
-from cube.drivers.docker.labels import Found, IsAdopted, NodeLabels, gone, network_names
+from cube.drivers.docker.labels import (
+    Found,
+    IsAdopted,
+    NodeLabels,
+    container_name,
+    gone,
+    network_names,
+)
 from cube.drivers.docker.leases.guards import Guards
 from cube.drivers.docker.output import LogRequest, read_output
 from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
@@ -146,6 +153,7 @@ class DockerDriver:
         self._is_listening = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
         self._on_doubt: Callable[[], None] = lambda: None
+        self._ghosts: set[Identity] = set()  # as of the last call of _expose_ghosts()
         self._footprints = Footprints("", "")  # replaced once the engine's address is known
         self._file_mounts = FileMounts(self._labels, self._files)
         self._mesh = mesh.MeshMaker()
@@ -207,8 +215,32 @@ class DockerDriver:
             facts = await self._engine.facts()
         except DriverFailed as failure:
             return DriverInfo(self.name, healthy=False, reason=failure.message)
+        await self._expose_ghosts()
         allow = ",".join(sorted(self._settings.allow))
         return DriverInfo(self.name, healthy=True, attributes={**facts, privileges.ALLOW: allow})
+
+    async def _expose_ghosts(self) -> None:
+        """Deal with containers that have no process, although the engine says that they run.
+
+        The engine misses exits while containerd is gone, even if that returns later. A harmless
+        request shows whether it is gone. If the container lingers, a kill makes the engine notice.
+        """
+        running = {id_: attempt for (id_, attempt), (runs, _) in self._reported.items() if runs}
+        before, self._ghosts = self._ghosts, set()
+        if not (doubtful := self._footprints.doubtful(running)):
+            return
+        look = partial(self._footprints.stopped, doubtful, may_resume=True)
+        self._ghosts = {(id_, running[id_]) for id_ in await asyncio.to_thread(look)}
+        for task_id, attempt in self._ghosts:
+            name = container_name(task_id, attempt)
+            try:
+                async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
+                    if (task_id, attempt) in before:
+                        await self.signal(task_id, attempt, "SIGKILL")
+                    else:
+                        await self._engine.call(partial(Client.top, container=name))
+            except (DriverFailed, TimeoutError):
+                self._on_doubt()
 
     def report_outages(self, on_doubt: Callable[[], None]) -> None:
         self._on_doubt = on_doubt

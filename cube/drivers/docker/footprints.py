@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
+import re
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from cube.drivers.docker.leases.reach import processes_of
+from cube.drivers.docker.leases.reach import is_alive, processes_of
 from cube.drivers.process.host import read_text
 from cube.model.ids import TaskId
 
@@ -22,6 +24,7 @@ log = logging.getLogger(__name__)
 DIRECTORY = "containers"  # inside the data directory
 WITNESS = ".visible"  # holds the engine's address
 STARTING = " starting"  # follows an id until the engine has answered the request to start it
+_ID = re.compile("[0-9a-f]{64}")
 
 
 class Footprints:
@@ -32,6 +35,7 @@ class Footprints:
         self._directory = Path(data_dir, DIRECTORY) if data_dir else None
         self._address = address
         self._written: dict[str, str] = {}
+        self._pids: dict[TaskId, int] = {}  # a process of each container, or 0
         self._is_complete = False  # whether every running container has a record
         self._has_failed = False  # whether a WITNESS may be left that is no longer true
 
@@ -72,14 +76,26 @@ class Footprints:
             return frozenset()
         if read_text(str(directory / WITNESS)) != self._address:
             return frozenset()
-        records = {task_id: read_text(str(directory / task_id)) for task_id in task_ids}
-        cgroups = _all_cgroups()
+        try:
+            records = {one: _read(directory / one) for one in task_ids}
+            pids = _pids_of({record.removesuffix(STARTING) for record in records.values()})
+        except OSError as error:
+            log.warning("containers_not_surveyed cause=%s", error)
+            return frozenset()
+        found = {one: pids.get(record.removesuffix(STARTING), 0) for one, record in records.items()}
+        self._pids = self._pids | found
         return frozenset(
             task_id
             for task_id, record in records.items()
-            if cgroups and not (may_resume and record.endswith(STARTING))
-            if not _has_processes(record.removesuffix(STARTING), cgroups)
+            if not found[task_id] and not (may_resume and record.endswith(STARTING))
         )
+
+    def doubtful(self, task_ids: Collection[TaskId]) -> list[TaskId]:
+        """Return those of these running tasks that `stopped` should look for. This does not block."""
+        self._pids = {one: self._pids.get(one, 0) for one in task_ids}
+        if WITNESS not in self._written:
+            return []
+        return [one for one, pid in self._pids.items() if not os.path.exists(f"/proc/{pid}")]
 
     def _write(self, name: str, text: str) -> None:
         if self._directory is None or self._written.get(name) == text:
@@ -103,13 +119,19 @@ class Footprints:
             self._has_failed &= name != WITNESS
 
 
-def _all_cgroups() -> str:
-    """Return the cgroups of all processes as one text, or "" if they cannot be listed."""
-    with contextlib.suppress(OSError):
-        pids = [path for path in Path("/proc").iterdir() if path.name.isdigit()]
-        return "".join(read_text(f"{path}/cgroup") for path in pids)
-    return ""
+def _read(path: Path) -> str:
+    """Return a file's text, or "" if it is gone. Any other error must not pass for absence."""
+    try:
+        return path.read_text(errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
 
 
-def _has_processes(container_id: str, cgroups: str) -> bool:
-    return bool(container_id) and container_id in cgroups and bool(processes_of(container_id))
+def _pids_of(container_ids: Collection[str]) -> dict[str, int]:
+    """Return the lowest pid of each of these containers that has a process."""
+    pids: dict[str, int] = {}
+    for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdigit()):
+        for name in _ID.findall(_read(Path(f"/proc/{pid}/cgroup"))):
+            if name in container_ids and name not in pids and is_alive(pid):
+                pids[name] = pid
+    return pids

@@ -164,7 +164,7 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
     settings = step.settings
     if failure.code not in ENGINE_FAULTS:
         local.blocked_since_ms = None
-    elif local.blocked_since_ms is None and failure.code != ENGINE_DOWN:
+    elif local.blocked_since_ms is None:
         local.blocked_since_ms, local.blocked_by = step.now_ms, failure.message
     if local.phase in (Phase.PREPARING, Phase.STARTING) and not local.leftovers:
         _on_start_failed(local, failure, step)

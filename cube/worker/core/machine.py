@@ -135,6 +135,11 @@ class Worker:
         )
 
     @property
+    def silent_drivers(self) -> frozenset[str]:
+        """Return the drivers whose engine did not respond to the last survey."""
+        return frozenset(self._context.down)
+
+    @property
     def leased_from_ms(self) -> int:
         """Return when the lease of the running tasks began. Call step() first."""
         return self._context.lease.start_ms
@@ -371,7 +376,7 @@ class Worker:
                 continue
             self._touch(local.id)
             if is_back and local.tries:
-                local.due_ms = None  # retry at once
+                local.due_ms = local.blocked_since_ms = None  # retry at once
             if item.stopped is None or local.survey != item.token:
                 continue
             if local.id not in item.stopped:

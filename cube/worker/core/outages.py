@@ -100,7 +100,9 @@ def _if_stuck(local: LocalTask, task: Task, step: StepContext) -> TaskReport | N
     since_ms = local.blocked_since_ms
     if local.driver in step.gone:
         cause = f"{local.driver} is not responding"
-    elif since_ms is not None and step.now_ms - since_ms >= step.settings.give_up_ms:
+    elif local.driver in step.down or since_ms is None:
+        return None
+    elif step.now_ms - since_ms >= step.settings.give_up_ms:
         cause = local.blocked_by
     else:
         return None

@@ -20,7 +20,13 @@ import docker
 import docker.errors
 import docker.utils
 
-from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused, shorten
+from cube.drivers.docker.engine.failures import (
+    ENGINE_ERRORS,
+    NO_RUNTIME,
+    engine_down,
+    refused,
+    shorten,
+)
 from cube.drivers.docker.engine.operations import timed
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.engine.transport import connect
@@ -77,6 +83,7 @@ class Engine:
         self._down = "not checked yet"
         self._probe: asyncio.Task[str] | None = None
         self._probed_at = 0.0
+        self._lacks_runtime = False  # the engine answers pings even without containerd
         self._is_closed = False
         # Ids of the execs that this process manages. Any other exec with the agent's detach keys
         # (see exec.py) was left behind by an agent that was killed.
@@ -227,6 +234,7 @@ class Engine:
             result = function(client)
         except docker.errors.APIError as error:
             failure = refused(error)
+            self._lacks_runtime |= failure.code == "engine_down" and "dial" in failure.message
             if failure.code == "engine_down":
                 self.lose(client)
             raise failure from error
@@ -252,10 +260,12 @@ class Engine:
                 f"{client.base_url}/_ping", timeout=self._settings.ping_timeout_ms / 1000
             )
             response.raise_for_status()
+            if self._lacks_runtime:
+                self._lacks_runtime = client.info().get("ContainerdCommit", {}).get("ID") == "N/A"
         except ENGINE_ERRORS as error:
             self.lose(client)
             return describe(error)
-        return ""
+        return NO_RUNTIME if self._lacks_runtime else ""
 
     async def _ping(self) -> str:
         future = self._prober.submit(self._ping_blocking)

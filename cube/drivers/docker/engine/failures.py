@@ -26,6 +26,8 @@ ENGINE_ERRORS = (
     OSError,
 )
 
+NO_RUNTIME = "containerd is not running"
+
 # (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("invalid reference format", "image_invalid", False, "write it as registry/name:tag"),
@@ -61,6 +63,7 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("is not running", "not_running", False, ""),
     ("is paused", "paused", True, "a backup may have frozen the task; try again in a few seconds"),
     ("client version .* is too (new|old)", "engine_down", True, "the engine has been replaced"),
+    ("error while dialing.*containerd", "engine_down", True, NO_RUNTIME),
     ("no such container", "gone", False, ""),
     ("is already in use by container", "name_taken", False, "used by a container that Cube did not create"),
 )  # fmt: skip

@@ -38,14 +38,16 @@ def processes_of(container: str) -> list[int]:
     except OSError:
         return []
     stats = ((pid, stat_of(pid)) for pid in pids if _is_member(pid, container))
-    # A zombie's other threads may still be running.
-    found = [
-        (stat[3], pid)
-        for pid, stat in stats
-        if stat
-        and (not is_dead(stat[0]) or "Threads:\t1\n" not in read_text(f"/proc/{pid}/status"))
-    ]
+    found = [(stat[3], pid) for pid, stat in stats if stat and is_alive(pid)]
     return [pid for _, pid in sorted(found)]
+
+
+def is_alive(pid: int) -> bool:
+    """Return True unless the process is gone, or is a zombie without running threads."""
+    stat = stat_of(pid)
+    if not stat:
+        return False
+    return not is_dead(stat[0]) or "Threads:\t1\n" not in read_text(f"/proc/{pid}/status")
 
 
 def signal_process(pid: int, container: str, number: int) -> bool:
