@@ -70,6 +70,11 @@ def is_out_of_reach(state: ClusterState, node_id: NodeId, names: Sequence[str]) 
     return volume_set is not None and given_up_at_ms(state, volume_set) is not None
 
 
+def is_stranded(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set's node is gone, or has lost its engine and given up the set's tasks."""
+    return is_gone(state, volume_set.node_id) or given_up_at_ms(state, volume_set) is not None
+
+
 def given_up_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     """Return when the set's last task had stopped, if its node has lost its engine.
 

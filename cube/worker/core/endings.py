@@ -154,10 +154,7 @@ def restart(local: LocalTask, step: StepContext) -> None:
 def resume(local: LocalTask, step: StepContext) -> None:
     """Announce the next attempt of a task that was given up, now that its engine is back."""
     local.attempt, local.may_run = local.promised, False
-    cause = Cause(INTERRUPTED, f"{local.driver} is responding again")
-    _schedule_next_attempt(
-        local, cause, f"{cause.message} (attempt {local.attempt + 1})", step.now_ms
-    )
+    conclude(local, Cause(INTERRUPTED, f"interrupted: {local.driver} was not responding"), step)
 
 
 def finish(

@@ -26,7 +26,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import describe_rescue
 from cube.model.errors import VolumeFailed
-from cube.model.failovers import is_gone, usable_copy
+from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
@@ -240,7 +240,7 @@ def _require_repository(state: ClusterState, volume_set: VolumeSet, reference: s
     try:
         require_repository(state)
     except Problem as problem:
-        if is_gone(state, volume_set.node_id) and usable_copy(state, volume_set):
+        if is_stranded(state, volume_set) and usable_copy(state, volume_set):
             problem.hint = f"cube volume failover {reference}    (uses its standby)"
         elif rescue := _rescue(state, volume_set):
             problem.hint = rescue
@@ -261,7 +261,7 @@ def _standby_warnings(
     copy = _newer_standby(state, volume_set, snapshot.at_ms)
     if copy is None or choice.as_name:
         return ()
-    if not is_gone(state, volume_set.node_id):
+    if not is_stranded(state, volume_set):
         rescue = _rescue(state, volume_set)
         return (f"the standby is newer: {rescue}",) if rescue else ()
     return (
@@ -305,7 +305,7 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
     if choice.node:
         return find_node(state, choice.node)
     source = state.nodes.get(volume_set.node_id)
-    if source is not None and not source.may_be_removed:
+    if source is not None and not (source.may_be_removed or is_stranded(state, volume_set)):
         return source
     if choice.as_name:
         nodes = [node for node in state.nodes.values() if node.accepts_tasks and has_engine(node)]

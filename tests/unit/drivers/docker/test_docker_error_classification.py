@@ -51,7 +51,6 @@ def test_engine_error_not_known_to_be_transient_is_permanent(
         (500, f"{START}container process: fork/exec: resource temporarily unavailable: unknown"),
         (500, "fork/exec /usr/bin/runc: cannot allocate memory"),
         (500, "context deadline exceeded"),
-        (500, 'connection error: desc = "transport: error while dialing dial unix /run/containerd.sock"'),
         (500, "could not find an available, non-overlapping IPv4 address pool among the defaults"),
         (503, "something is not ready"),
     ],
@@ -59,6 +58,14 @@ def test_engine_error_not_known_to_be_transient_is_permanent(
 def test_engine_resource_and_connection_errors_are_transient(status: int, text: str) -> None:
     failure = refused(api_error(status, text))
     assert (failure.code, failure.transient) == ("engine_error", True)
+
+
+def test_engine_without_containerd_counts_as_down() -> None:
+    text = (
+        'connection error: desc = "transport: error while dialing dial unix /run/containerd.sock"'
+    )
+    failure = refused(api_error(500, text))
+    assert (failure.code, failure.transient) == ("engine_down", True)
 
 
 def api_error(status: int, text: str) -> docker.errors.APIError:
