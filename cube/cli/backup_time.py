@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import re
+import time
 from collections.abc import Sequence
 
 from cube.cli.exits import USAGE, CommandError
@@ -18,6 +19,7 @@ _SNAPSHOT = re.compile(rf"[0-9a-f]{{{SNAPSHOT_CHARS},64}}")
 _CLOCK = r"\d\d?:\d\d(?P<seconds>:\d\d)?"
 _TIME_OF_DAY = re.compile(_CLOCK)
 _DATE_TIME = re.compile(rf"\d{{4}}-\d\d-\d\d(?P<clock>[T ]{_CLOCK}(?P<fraction>\.\d+)?\S*)?")
+_SECOND = datetime.timedelta(seconds=1)
 _MILLISECOND = datetime.timedelta(milliseconds=1)
 
 
@@ -37,8 +39,8 @@ def parse_at(text: str, now: datetime.datetime) -> str | datetime.datetime:
             if moment.astimezone() > now:
                 moment -= datetime.timedelta(days=1)
             return _end_of(moment, seconds=1 if found["seconds"] else 60)
-        if found := _DATE_TIME.fullmatch(text):
-            moment = datetime.datetime.fromisoformat(text)
+        if found := _DATE_TIME.fullmatch(_with_offset(text)):
+            moment = datetime.datetime.fromisoformat(found[0])
             if found["fraction"]:
                 return moment.astimezone()
             unit_s = 1 if found["seconds"] else 60 if found["clock"] else 86_400
@@ -51,6 +53,17 @@ def parse_at(text: str, now: datetime.datetime) -> str | datetime.datetime:
     )
 
 
+def _with_offset(text: str) -> str:
+    """Replace a trailing zone name, as Cube prints it, with its offset. It must be UTC or local."""
+    rest, _, zone = text.rpartition(" ")
+    if zone == "UTC":
+        return f"{rest}Z"
+    if zone not in time.tzname:
+        return text
+    offset_s = -(time.timezone if zone == time.tzname[0] else time.altzone)
+    return rest + datetime.time(tzinfo=datetime.timezone(_SECOND * offset_s)).strftime("%z")
+
+
 def _end_of(moment: datetime.datetime, *, seconds: int) -> datetime.datetime:
     return (moment + datetime.timedelta(seconds=seconds) - _MILLISECOND).astimezone()
 
@@ -59,7 +72,7 @@ def local_time(at: str | None) -> str:
     """Format an RFC 3339 time in the local zone, in a form that --at accepts."""
     if at is None:
         return "–"
-    return datetime.datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+    return datetime.datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def utc_time(at: str | None) -> str:

@@ -33,7 +33,6 @@ from cube.model.leases import silence_ms, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
-from cube.model.units import format_duration
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import set_of
 
@@ -173,7 +172,7 @@ def _held_by(
     left_ms = needed_ms - _silence_ms(node, now_ms, silent_ms)
     if left_ms <= 0:
         return None
-    detail = f"{unconfirmed}: unheard, it stops there within {format_duration(needed_ms)}"
+    detail = f"{task.name} ({task.id}) may still be running on {node_name}, which does not respond"
     return LeaseWait(now_ms + left_ms, detail)
 
 

@@ -68,7 +68,8 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     state = call.state
     is_retired = query.flag(call.query, "retired")
     volumes = all_volumes(state, retired=is_retired)
-    volumes += [] if is_retired else missing_everywhere(state)
+    if not is_retired:
+        volumes = _without_renamed(state, volumes) + missing_everywhere(state)
     page, following = query.sorted_page(volumes, _key, call.query)
     intervals = _backup_intervals(state, {volume.node_id for volume in page})
     now_ms = call.api.now_ms()
@@ -84,6 +85,19 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
         for key in [(one.node_id, one.name)]
     )
     return call.json(Page(views, following, state.index))
+
+
+def _without_renamed(state: ClusterState, volumes: list[Volume]) -> list[Volume]:
+    """Drop the record of a removed group if another group has taken over its volume."""
+
+    def has_group(volume: Volume) -> bool:
+        job = state.jobs.get(volume.job_id)
+        return job is not None and volume.group in job.spec.groups
+
+    used = {(one.job_id, one.node_id, one.name) for one in volumes if has_group(one)}
+    return [
+        one for one in volumes if has_group(one) or (one.job_id, one.node_id, one.name) not in used
+    ]
 
 
 def _backup_intervals(state: ClusterState, nodes: set[NodeId]) -> dict[tuple[NodeId, str], float]:

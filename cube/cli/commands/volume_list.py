@@ -13,6 +13,7 @@ import msgspec
 from cube.cli.backup_time import utc_time
 from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
+from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 from cube.model.units import format_size, plural
 from cube.model.views.nodes import NodeView
@@ -39,6 +40,7 @@ class Disk(msgspec.Struct):
 
     items: tuple[NodeVolumeView, ...] = ()
     sizes: dict[str, int] = {}
+    unmeasured: tuple[str, ...] | None = None  # None unless the node was measured
     problem: str = ""
 
 
@@ -82,8 +84,21 @@ def _read_some(
                     problem="" if is_app else f"{name} did not list its volumes: {error}"
                 )
                 continue
-            with contextlib.suppress(ClientError):  # the sizes are then shown as unknown
-                disk.sizes = client.volume_space(name).sizes if measure else {}
+            if measure:
+                _measure(client, name, disk)
+
+
+def _measure(client: Client, node: str, disk: Disk) -> None:
+    disk.problem = f"{node} did not measure all of its volumes in time, so some sizes are missing"
+    try:
+        space = client.volume_space(node)
+    except ClientError as error:
+        is_refused = isinstance(error, ApiProblem) and error.code in ("forbidden", "refused")
+        disk.problem = "" if is_refused else f"{node} did not measure its volumes: {error}"
+        return
+    disk.sizes, disk.unmeasured = space.sizes, space.unmeasured
+    if not space.unmeasured:
+        disk.problem = ""
 
 
 @command("ls")
@@ -246,7 +261,9 @@ def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> li
 
 def _set_aside_row(copy: SetAsideView, disks: Mapping[str, Disk]) -> list[str]:
     size = _size(disks, copy.node_name, copy.name)
-    name = f"{copy.reference} (set aside)"
+    disk = disks.get(copy.node_name, Disk())
+    is_gone = disk.unmeasured is not None and copy.name not in (*disk.sizes, *disk.unmeasured)
+    name = f"{copy.reference} (set aside{', but deleted in Docker' * is_gone})"
     return [name, copy.node_name, "–", "–", size, "–", "–", "–", age(copy.at)]
 
 

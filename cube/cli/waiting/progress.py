@@ -247,6 +247,8 @@ def _operation_row(operation: OperationView) -> _Row:
         done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)
         amount = f": {format_size(operation.done_bytes)} of {format_size(operation.total_bytes)}"
     nodes = source if source == target else f"{source} → {target}"
+    if operation.kind == "backup" and source != target:
+        nodes = f"{source}, from its standby on {target}"
     return _Row(clean(listed(operation.volumes, 1)), clean(nodes), done, clean(word), amount)
 
 

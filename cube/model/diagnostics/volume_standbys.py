@@ -11,9 +11,10 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
-from cube.model.failovers import given_up_at_ms, is_gone, usable_copy
+from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
+from cube.model.lifecycle import LEFT_BEHIND, NodeStatus
 from cube.model.storage.operations import FailureCode, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
 from cube.model.units import format_duration, format_time, listed
@@ -40,7 +41,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     copy: StandbyCopy | None  # None unless it has every volume of the set
     status: StandbyStatus
     home: str
-    is_home_gone: bool  # its node is down, or has lost its engine and given up the tasks
+    is_home_gone: bool  # see is_stranded
 
     @property
     def is_troubled(self) -> bool:
@@ -76,9 +77,9 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
         volume_set=volume_set,
         options=options,
         standby=standby,
-        status=_status(state, standby, copy, options, now_ms),
+        status=_status(state, standby, copy, options, now_ms, is_used=is_used),
         home=node_name(state, node_id, name),
-        is_home_gone=is_gone(state, node_id) or given_up_at_ms(state, volume_set) is not None,
+        is_home_gone=is_stranded(state, volume_set),
     )
 
 
@@ -88,12 +89,18 @@ def _status(
     copy: StandbyCopy | None,
     options: VolumeOptions,
     now_ms: int,
+    *,
+    is_used: bool,
 ) -> StandbyStatus:
     if standby is None:
         return StandbyStatus.NO_NODE
-    if standby.failure is not None or is_gone(state, standby.target):
+    if is_gone(state, standby.target):
         return StandbyStatus.FAILING
-    if not options.standby_ms:  # it is about to end, or is kept because its home is gone
+    # No rounds are run if the standby is about to end, or is kept after its job or home has gone.
+    is_paused = not (options.standby_ms and is_used)
+    if standby.failure and not (is_paused and standby.failure.code is FailureCode.JOB_CHANGED):
+        return StandbyStatus.FAILING
+    if not options.standby_ms or not is_used:
         return StandbyStatus.OK
     late_ms = MISSED_ROUNDS_MAX * options.standby_ms
     if copy is None:
@@ -108,6 +115,16 @@ def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
     if is_gone(state, node_id):
         return name
     return f"Docker on {name}" if state.nodes[node_id].engine_down_at_ms else ""
+
+
+def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Say how the data on an absent home can still be used."""
+    node = state.nodes.get(node_id)
+    if node is None:
+        return f"if the host of {name} joins again, cube volume recover loses nothing"
+    if node.status_reason == LEFT_BEHIND:
+        return f"{name} belongs to the old cluster, so remove it with cube node rm {name}"
+    return f"if {absent_part(state, node_id, name) or name} comes back first, nothing is lost"
 
 
 def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
@@ -132,9 +149,13 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
         if copy is not None and lacks_data(standby):
             return f"{cause}; {describe_rescue(state, standby.source, standby.names[0])}"
+    elif state.nodes[standby.target].status is not NodeStatus.READY:
+        cause, hint = f"{target} is not responding", f"see cube node show {target}"
     else:
         cause = f"{target} has not finished a round in time"
         hint = "if this lasts, choose a longer standby interval"
+        if options.max_loss_ms:  # a longer interval would make the copy older still
+            hint = f"if this lasts, check the disks and the link to {target}, or raise max_loss"
     if copy is None:
         lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
@@ -199,14 +220,14 @@ def describe_loss(failover: Failover) -> str:
     source, since = failover.source_name, format_time(failover.good_until_ms)
     if 0 < failover.stopped_by_ms < failover.good_until_ms:
         return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
-    contact = f"last contact by {format_time(failover.last_seen_ms)}"
     if failover.stopped_by_ms:
-        span = f"those up to and including {format_time(failover.stopped_by_ms)} may be lost"
-    else:
-        span = (
-            "no lease is known to have stopped the old tasks, so they may have written for longer"
-        )
-    return f"writes after {since} were abandoned; {span} ({contact}); {source} may still have them"
+        span = f"between {since} and {format_time(failover.stopped_by_ms)}"
+        return f"writes {span} were abandoned; {source} may still have them"
+    return (
+        f"writes after {since} were abandoned; the last contact was by "
+        f"{format_time(failover.last_seen_ms)}, but no lease is known to have stopped the old "
+        f"tasks, so they may have written for longer; {source} may still have them"
+    )
 
 
 def describe_failover(failover: Failover) -> str:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.volume_failures import volumes_named
+from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
-    absent_part,
     describe_failover,
     describe_problem,
+    describe_return,
     present_home,
     watched_sets,
 )
 from cube.model.failovers import is_gone, is_last_copy
-from cube.model.storage.operations import OperationStep, VolumeOperation
+from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.units import format_duration, format_time
 from cube.model.volume_claims import WARNINGS_MAX, volume_reference
 from cube.scheduler.failovers import Blocker, failover_outlook
@@ -49,11 +49,9 @@ def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     parts = [f"{holder} has a copy that is good until {format_time(copy.at_ms)}"]
     if is_gone(state, copy.node_id):
         parts[0] += f", but {holder} is down too"
-    if watched.volume_set.node_id in state.nodes:
-        absent = absent_part(state, watched.volume_set.node_id, home)
-        parts.append(f"if {absent} comes back first, nothing is lost")
-    else:
-        parts.append(f"if the host of {home} joins again, cube volume recover loses nothing")
+    parts.append(describe_return(state, watched.volume_set.node_id, home))
+    if failure := _last_failure(state, watched):
+        parts.append(f"the last failover failed, because {failure}")
     operation = running_failover(state, watched)
     if operation is None:
         parts.append(_describe_automatic(state, watched, now_ms))
@@ -62,6 +60,17 @@ def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     else:
         parts.append(f"a failover to {holder} is finishing")
     return "; ".join(parts)
+
+
+def _last_failure(state: ClusterState, watched: WatchedSet) -> str:
+    """Return why the last attempt to fail over to the present copy failed, or ""."""
+    assert watched.copy is not None
+    node_id, name = watched.volume_set.node_id, watched.volume_set.named_volumes[0]
+    for one in reversed(state.storage.operations):
+        is_own = one.request.kind is OperationKind.FAILOVER and one.uses(node_id, name)
+        if is_own and one.failure is not None and one.step_at_ms >= watched.copy.at_ms:
+            return describe_failure(one.failure, one.request.kind, name, one.target_name).why
+    return ""
 
 
 def running_failover(state: ClusterState, watched: WatchedSet) -> VolumeOperation | None:
@@ -86,6 +95,9 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
     reference = watched.reference(state)
     if running_failover(state, watched) is not None:
         return f"cube volume history {reference}    shows the failover's progress"
+    if is_gone(state, watched.copy.node_id):
+        holder = state.name_of_node(watched.copy.node_id)
+        return f"cube volume history {reference}    lists backups, as a failover needs {holder}"
     if is_last_copy(state, watched.volume_set.node_id, watched.copy):
         return f"cube volume failover {reference}    loses nothing, as the host sent a last copy"
     since = format_time(watched.copy.at_ms)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.missing_data import describe_missing, remedies
 from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.diagnostics.volume_standbys import describe_salvage, watched_set
+from cube.model.diagnostics.volume_standbys import describe_return, describe_salvage, watched_set
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeData, VolumeOperation
 from cube.model.storage.volumes import Volume
@@ -101,7 +101,7 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
         volume.lost_with
     ):  # a restored cluster does not know of backups that are newer than its state
         return f"{hint}, at most {age} ago"
-    return f"{hint}, {age} ago; if {node} comes back first, nothing is lost"
+    return f"{hint}, {age} ago; {describe_return(state, volume.node_id, node)}"
 
 
 def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:

@@ -53,15 +53,15 @@ async def test_restarted_driver_tells_dead_containers_from_live_ones_while_the_e
     (dies, pid), (lives, _) = await started(rig), await started(rig)
 
     async def has_died() -> bool:
-        return await driver_of(rig).survey([dies, lives]) == {dies}
+        return await driver_of(rig).survey([dies, lives]) == frozenset({dies})
 
     with engine.hung():
         await rig.restart()
-        assert await driver_of(rig).survey([dies, lives]) == set()
+        assert await driver_of(rig).survey([dies, lives]) == frozenset()
         os.kill(pid, signal.SIGKILL)
         await until(has_died, rig.patience_s)
         shutil.rmtree(tmp_path / "containers")
-        assert await driver_of(rig).survey([dies, lives]) == set(), "nothing is certain"
+        assert await driver_of(rig).survey([dies, lives]) == frozenset(), "nothing is certain"
 
 
 async def test_container_that_dies_without_containerd_is_noticed_then_and_afterwards(
@@ -71,7 +71,9 @@ async def test_container_that_dies_without_containerd_is_noticed_then_and_afterw
 
     async def is_given_up() -> bool:
         info = await rig.driver.fingerprint()
-        return "containerd" in info.reason and await driver_of(rig).survey([task_id]) == {task_id}
+        return "containerd" in info.reason and await driver_of(rig).survey([task_id]) == frozenset(
+            {task_id}
+        )
 
     async def has_exited() -> bool:
         is_healthy = (await rig.driver.fingerprint()).healthy

@@ -17,7 +17,7 @@ from cube.cli.exits import USAGE
 from cube.model import commands as c
 from cube.model.findings import Finding, FindingCode, describe
 from cube.model.job import VolumeOptions
-from cube.model.lifecycle import BRAKED, NodeStatus
+from cube.model.lifecycle import BRAKED, LEFT_BEHIND, NodeStatus
 from cube.model.security.apps import App
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -271,8 +271,52 @@ def test_failover_of_leased_tasks_names_the_last_second_that_may_be_lost() -> No
     world.now_ms += 60_000
     fail_over(world)
     (failover,) = world.state.storage.failovers
-    assert f"up to and including {format_time(failover.stopped_by_ms)}" in warning(world)
-    assert f"last contact by {format_time(failover.last_seen_ms)}" in warning(world)
+    first, last = format_time(failover.good_until_ms), format_time(failover.stopped_by_ms)
+    assert f"writes between {first} and {last} were abandoned" in warning(world)
+
+
+def test_status_gives_the_cause_of_a_failed_failover() -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    mark(world, "n2")
+    start(world, "failover", "n2", "n1")
+    failure = VolumeFailure(FailureCode.IMAGE, "no db")
+    id_ = world.state.storage.operations[-1].id
+    world.do(AdvanceVolumeOperation(id=id_, step=OperationStep.FAILED, failure=failure))
+    assert "the last failover failed, because n1 could not pull an image: no db" in warning(world)
+
+
+def test_restored_cluster_does_not_count_on_the_old_nodes() -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    for name in ("n1", "n2"):
+        world.do(c.SetNodeStatus(TERM, node_id(world, name), NodeStatus.DOWN, LEFT_BEHIND))
+    assert "cube node rm n2" in warning(world)
+    assert "comes back" not in warning(world) and "cube volume failover" not in warning(world)
+
+
+def test_late_standby_is_not_advised_to_become_later() -> None:
+    world = shop(max_loss_ms=90_000)
+    copy_to_n1(world)
+    assert "longer standby" not in warning(world, 100_000)
+    mark(world, "n1", NodeStatus.SUSPECT)
+    assert "n1 is not responding" in warning(world, 100_000)
+
+
+def test_standby_of_a_removed_job_does_not_wait_for_another_round() -> None:
+    world = shop()
+    copy_to_n1(world)
+    record_round(world, world.state.storage.standbys[0].id, VolumeFailure(FailureCode.JOB_CHANGED))
+    world.do(c.DeleteJob("shop"))
+    assert warning(world, 600_000) == ""
+
+
+async def test_volume_of_a_renamed_group_is_listed_once(api: Served) -> None:
+    world = api.world
+    (spec,) = (job.spec for job in world.state.jobs.values())
+    world.running(msgspec.structs.replace(spec, groups={"pg": spec.groups["db"]}), "n2")
+    listed = json.loads((await cube(api, "volume ls -o json")).out)["items"]
+    assert [one["group"] for one in listed] == ["pg"]
 
 
 async def test_failover_that_is_acknowledged_at_once_is_still_announced(api: Served) -> None:

@@ -178,7 +178,7 @@ def test_singleton_cron_run_waits_for_the_previous_runs_task_on_an_unreachable_n
     assert cluster.run_summaries() == [(1, "stopped", 1), (2, "running", 1)]
     assert len(cluster.state.tasks) == 1
     why = [one.summary for one in explain(cluster.state, cluster.now_ms, "nightly")]
-    assert "has not said that nightly.g.0" in " ".join(why)
+    assert any("nightly.g.0" in one and "may still be running" in one for one in why)
     cluster.now_ms += MINUTE_MS  # longer than the lease of the previous run's task
     cluster.change_leader()
     cluster.settle()

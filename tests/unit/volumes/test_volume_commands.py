@@ -9,7 +9,7 @@ import asyncio
 import datetime
 import json
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any
 from unittest import mock
@@ -17,7 +17,7 @@ from unittest import mock
 import pytest
 
 from cube.api.handlers.storage import snapshots, space
-from cube.cli.backup_time import parse_at
+from cube.cli.backup_time import local_time, parse_at, utc_time
 from cube.cli.exits import CommandError
 from cube.client.client import Client
 from cube.client.errors import NoAgent
@@ -444,6 +444,13 @@ async def test_command_that_stops_watching_says_what_becomes_of_its_operation(
 def test_at_option_is_local_time_and_includes_its_last_unit(text: str, expected: str) -> None:
     now = datetime.datetime.fromisoformat("2026-03-10 12:00").astimezone()
     assert parse_at(text, now) == datetime.datetime.fromisoformat(expected).astimezone()
+
+
+@pytest.mark.parametrize("show", [local_time, utc_time])
+def test_at_option_accepts_a_printed_time_with_its_zone(show: Callable[[str], str]) -> None:
+    at = datetime.datetime.fromisoformat("2026-07-01T04:05:06.999Z")
+    assert not show(at.isoformat())[-1].isdigit()
+    assert parse_at(show(at.isoformat()), at) == at
 
 
 @pytest.mark.parametrize("text", ["", "25:00", "2026-13-01", "9999-12-31", "abc", "9999d"])
