@@ -210,6 +210,7 @@ class World:
             driver=DriverName.FAKE,
             restart=restart,
             shutdown_delay_ms=2000,
+            time_limit_ms=20_000 if job_type is JobType.BATCH and self.jobs % 2 else 0,
             stop_timeout_ms=STOP_TIMEOUT_MS,
             on_partition=OnPartition.KEEP if self.jobs % 3 else OnPartition.STOP,
             lost_after_ms=LOST_AFTER_MS,

@@ -69,6 +69,12 @@ def test_running_cron_job_continues_when_the_leader_dies(
     assert [run["run"] for run in runs()] == [2, 1]
     status = cluster.cube("status", "nightly", at=at)
     assert "1 completed, 0 failed" in status.stdout
+
+    flag.unlink()
+    cluster.cube("run", "-", stdin=f'{text}time_limit = "1s"\n'.encode(), at=at)
+    cluster.cube("job", "trigger", "nightly", at=at)
+    wait_for("the hung run has failed", lambda: runs()[0]["status"] == "failed")
+    assert "exceeded its time limit of 1s" in cluster.cube("status", at=at).stdout
     cluster.cube("rm", "--yes", "nightly", at=at)
     assert cluster.cube_json("job", "ls", at=at)["items"] == []
 
