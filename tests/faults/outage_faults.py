@@ -139,6 +139,10 @@ def memory(stage: Stage) -> Iterator[None]:
     _crash(_task_pids(stage))
     yield
     write_leak_files(b"")
+    # Kills for lack of memory are reported for ten minutes, unless a new version is deployed.
+    for job in stage.jobs:
+        if stage.victim.name in job.service.nodes:
+            stage.deploy(job, version=2)
 
 
 @contextlib.contextmanager
@@ -164,7 +168,7 @@ def image(stage: Stage) -> Iterator[None]:
     """Remove the victim's containers and images, as `docker system prune --all` might."""
     address = stage.hosts.engine(stage.victim.number)
     with connect(address) as client:
-        tags = [tag for one in client.images(SERVER) for tag in one["RepoTags"]]
+        tags = client.inspect_image(SERVER)["RepoTags"]
         for tag in tags:
             client.remove_image(tag, force=True)
         for container in stage.containers(stage.victim, all=True):
