@@ -152,7 +152,7 @@ def describe(finding: Finding) -> Description:
             return Description(summary, detail, "cube status", "cluster")
         case FindingCode.NODE_DOWN:
             why = detail or "its tasks are placed on other nodes, except those with a volume on it"
-            jobs = f"down with it: {finding.name}; " if finding.name else ""
+            jobs = f"this takes down {finding.name}; " if finding.name else ""
             return Description(f"{subject} is down", jobs + why, *node)
         case FindingCode.ENGINE_DOWN:
             jobs = f"; this affects {finding.name}" if finding.name else ""

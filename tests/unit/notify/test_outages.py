@@ -202,7 +202,7 @@ async def test_job_is_named_with_its_node_and_then_by_itself_if_it_stays_down(
     world.down(home)
     await schedule(rig, 300)
     assert rig.titles() == [f"{home} is down"]
-    assert "down with it: web;" in rig.sender.sent[0][1].body
+    assert "this takes down web;" in rig.sender.sent[0][1].body
     if is_removed:
         rig.loops.pop(int(home[1]) - 1)
         world.do(c.RemoveNode(world.node(home)))

@@ -138,7 +138,7 @@ CODE = FindingCode
 # a state with the problem, the job that it concerns, and the start of its line
 CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.NO_QUORUM: (healthy, "web", "no quorum, as seen from n1"),
-    CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: down with it: web"),
+    CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: this takes down web"),
     CODE.NODE_SILENT: (lambda: marked(NodeStatus.SUSPECT), "web", "n2 is not responding"),
     CODE.FAILOVER_POSSIBLE: (
         lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node of volume data is gone",
