@@ -297,6 +297,10 @@ def attempts_so_far(client: Client, node_labels: NodeLabels, launch: Launch) -> 
                 transient=False,
             )
         if container.attempt < launch.attempt and container.is_running:
+            # An engine that cannot save a container's exit goes on listing it as running.
+            if (inspected := inspect(client, container.id)) and not inspected["State"]["Running"]:
+                message = "the engine could not record a container's exit; its disk may be full"
+                raise DriverFailed("engine_error", message, transient=True)
             raise DriverFailed(
                 "still_running", f"attempt {container.attempt} still runs", transient=True
             )

@@ -11,6 +11,7 @@ import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
 
@@ -196,8 +197,9 @@ async def test_start_on_full_disk_fails_transiently_and_leaves_no_container() ->
     with private_engine("--disk", "24") as engine:
         rig = await opened(engine)
         try:
-            stays = rig.launch(new_task_id())
+            stays, dies = rig.launch(new_task_id()), rig.launch(new_task_id())
             await run(rig, stays)
+            await run(rig, dies)
             filler = engine.home / "data" / "filler"
             with contextlib.suppress(OSError), filler.open("wb") as file:
                 while True:
@@ -208,6 +210,11 @@ async def test_start_on_full_disk_fails_transiently_and_leaves_no_container() ->
                 await run(rig, launch)
             assert (failed.value.code, failed.value.transient) == ("disk_full", True)
             assert (await rig.driver.inspect(stays.task_id, 1)).state is RunState.RUNNING
+            # The engine cannot record this exit, and goes on listing the container as running.
+            os.kill(rig.inspected(dies.task_id)["State"]["Pid"], signal.SIGKILL)
+            await ended(rig, dies.task_id)
+            with pytest.raises(DriverFailed, match=r"disk may be full|free some space"):
+                await run(rig, msgspec.structs.replace(dies, attempt=2))
             filler.unlink()
             assert (await run(rig, launch)).state is RunState.RUNNING
             assert len(rig.containers(launch.task_id)) == 1
