@@ -6,6 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
 from cube.model.task import Task
@@ -39,7 +40,7 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
     try:
         await pull(state, task)
     except DriverFailed as error:
-        if is_local or error.code != "image_missing":
+        if is_local or error.code not in ("image_missing", IMAGE_ABSENT):
             raise
         await copy_from_home()
         await pull(state, task)

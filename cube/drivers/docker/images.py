@@ -42,6 +42,7 @@ from cube.drivers.docker.engine.failures import (
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.logins import header_for, look_up_header
 from cube.drivers.docker.request import check_paths
+from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled, canonical, digest_in, is_digest, pinned
 from cube.model.launch import Launch
@@ -60,6 +61,7 @@ KNOWN_MAX = 1_000
 # a user is waiting for the tag lookup; registries answer within a second
 TAG_LOOKUP_TIMEOUT_S = 10.0
 MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
+_NOT_FOUND = (MISSING, IMAGE_ABSENT)
 POLICIES = ("missing", "always", "never")
 # If a pinned digest no longer exists, the tag is resolved instead. This table maps each pull policy
 # to the policies to try in that case, in order.
@@ -135,7 +137,7 @@ class Images:
             return await self._ensure_permitted(launch)
         except DriverFailed as failure:
             # Never substitute another image if the image name itself includes a digest.
-            if failure.code != MISSING or not launch.image_digest or digest_in(launch.image):
+            if failure.code not in _NOT_FOUND or not launch.image_digest or digest_in(launch.image):
                 raise
             return await self._fall_back_to_tag(launch, failure)
 
@@ -148,7 +150,7 @@ class Images:
             try:
                 digest = await self._ensure_permitted(_by_tag(launch, policy))
             except DriverFailed as other:
-                if other.code != MISSING:
+                if other.code not in _NOT_FOUND:
                     # the image may still exist, for example if the registry is just not responding
                     raise
             else:
@@ -241,7 +243,7 @@ class Images:
         if policy == "never":
             manual_reference = pinned(source, digest) if source else reference
             raise DriverFailed(
-                MISSING,
+                IMAGE_ABSENT,
                 f"image {reference} is not on this node and docker.pull is never; "
                 f"run docker pull {manual_reference} there, or set docker.pull to missing",
                 transient=False,

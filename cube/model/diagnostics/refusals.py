@@ -40,6 +40,7 @@ ENGINE_DOWN = "engine_down"
 ENGINE_FAULTS = frozenset({ENGINE_DOWN, "disk_full", "engine_busy", "engine_error"})
 
 VOLUME_MISSING = "volume_missing"
+IMAGE_ABSENT = "image_absent"  # the node lacks the image, and may not pull it
 
 # Errors that are caused by the image and would occur on every node.
 IMAGE_ERRORS = frozenset(
@@ -57,6 +58,7 @@ IMAGE_ERRORS = frozenset(
 # Errors that are specific to the node, so the task may succeed on another node.
 NODE_ERRORS = frozenset(
     {
+        IMAGE_ABSENT,
         PORT_TAKEN,
         "device_missing",
         "engine_down",
@@ -97,6 +99,7 @@ SELF_EXPLANATORY = frozenset(
         "engine_down",
         "not_allowed",
         "init_missing",
+        IMAGE_ABSENT,
         VOLUME_MISSING,
     }
 )

@@ -113,7 +113,7 @@ async def test_missing_image_is_reported_with_error_code_pull_failed_or_image_mi
         await rig.driver.prepare(
             msgspec.structs.replace(launch, docker=DockerOptions(pull="never"))
         )
-    assert (failed.value.code, failed.value.transient) == ("image_missing", False)
+    assert (failed.value.code, failed.value.transient) == ("image_absent", False)
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(launch)
     assert (failed.value.code, failed.value.transient) == ("image_missing", False)

@@ -197,7 +197,7 @@ def test_permanent_start_failure_counts_as_a_failed_attempt(step: str) -> None:
     in_world(scenario)
 
 
-@pytest.mark.parametrize("code", ["not_allowed", "registry_off"])
+@pytest.mark.parametrize("code", ["not_allowed", "registry_off", "image_absent"])
 def test_task_is_rejected_when_the_node_forbids_or_cannot_run_it(code: str) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_START_ERROR": code})
