@@ -50,6 +50,7 @@ class Host:
 
     attempts: dict[TaskId, Observation] = field(default_factory=dict)
     started: set[tuple[TaskId, int]] = field(default_factory=set)
+    is_down: bool = False  # whether its engine is
 
     def start(self, task_id: TaskId, attempt: int) -> Observation:
         present = self.attempts.get(task_id)
@@ -99,7 +100,7 @@ class World:
 
     def boot(self) -> None:
         self.worker = Worker(
-            settings=WorkerSettings(),
+            settings=WorkerSettings(give_up_ms=2_000, survey_ms=400),
             cluster_id=ClusterId("cluster"),
             node_id=NODE,
             advertise="host-a",
@@ -125,6 +126,9 @@ class World:
             elif not isinstance(instruction, do.Cancel):
                 self.under_way.append(instruction)
         self.check_stopped()
+        for task in self.leader.state.tasks.values():
+            if (seen := self.host.attempts.get(task.id)) and seen.state is RunState.RUNNING:
+                assert not (task.is_fenced or task.released), "the state counts on its being dead"
         if self.worker.settled_holds:
             assert all(seen.state is not RunState.RUNNING for seen in self.host.attempts.values())
             assert not any(isinstance(one, do.Start) for one in self.under_way)
@@ -281,6 +285,12 @@ class World:
             )
         if isinstance(instruction, do.Probe):
             return i.ProbeResult(token, how == "done")
+        if isinstance(instruction, do.Survey):
+            runs = {id_ for id_, one in self.host.attempts.items() if one.state is RunState.RUNNING}
+            stopped = frozenset(instruction.task_ids) - runs if self.host.is_down else None
+            return i.Surveyed(token, instruction.driver, stopped)
+        if self.host.is_down:
+            return i.InstructionFailed(token, "engine_down", how, True)
         if how in ("transient", "permanent"):
             return i.InstructionFailed(token, "some_code", how, how == "transient")
         if isinstance(instruction, do.Recover):
@@ -345,7 +355,7 @@ class World:
 
     def settle(self) -> None:
         """Run the simulation for a few minutes without faults or new changes."""
-        self.moves = 0
+        self.moves, self.host.is_down = 0, False
         self.lead("ready", 0)
         for _ in range(400):
             if not self.has_latest_state:
@@ -412,6 +422,7 @@ ACTIONS = st.one_of(
     st.tuples(st.just("pass"), st.sampled_from([1, 20, 500, 2_000, 30_000])),
     st.tuples(st.just("lease"), st.sampled_from([0, 0, 900, 5_000])),
     st.tuples(st.just("boot")),
+    st.tuples(st.just("engine")),
     st.tuples(st.just("again"), PICK),
     st.tuples(st.just("calm")),
 )
@@ -435,6 +446,9 @@ def act(world: World, action: tuple) -> None:  # type: ignore[type-arg]
             world.lease(age_ms)
         case ("boot",):
             world.boot()
+        case ("engine",):
+            world.host.is_down = not world.host.is_down
+            world.step(i.Doubted("fake"))
         case ("again", pick) if world.old_answers:
             world.step(world.old_answers[pick % len(world.old_answers)])
         case ("calm",):
@@ -465,6 +479,7 @@ def random_action(rng: random.Random) -> tuple:  # type: ignore[type-arg]
     kind = rng.choice(
         ["place", "lead", "tell", "tell", "end", "pass", "again", "boot", "lease", "lease"]
         + ["answer"] * 12
+        + ["engine"] * (rng.random() < 0.3)
     )
     match kind:
         case "place":
@@ -487,6 +502,8 @@ def random_action(rng: random.Random) -> tuple:  # type: ignore[type-arg]
             return kind, rng.choice([0, 0, 900, 5_000])
         case "again":
             return kind, pick
+        case "engine":
+            return (kind,)
         case _:
             pass
     return ("boot",) if rng.random() < 0.2 else ("calm",)

@@ -48,7 +48,7 @@ class _DriverRecord(msgspec.Struct):
     failures: int = 0
     due_ms: int = 0  # time at which the next Recover instruction is due
     outage: Outage = msgspec.field(default_factory=Outage)
-    is_surveyed: bool = False  # whether a Survey instruction is in progress
+    survey: int = 0  # the token of the Survey instruction in progress, or 0
     survey_due_ms: int | None = None  # None while there is no reason to doubt the engine
 
 
@@ -351,14 +351,14 @@ class Worker:
         context = self._context
         for name, driver in self._drivers.items():
             due_ms = driver.survey_due_ms
-            if due_ms is None or due_ms > context.now_ms or driver.is_surveyed:
+            if due_ms is None or due_ms > context.now_ms or driver.survey:
                 continue
             tasks = [one for one in self._tasks.values() if one.driver == name]
             tasks = [one for one in tasks if one.phase is not Phase.DONE]
             if not tasks:
                 self._note_engine(name, is_down=False)
                 continue
-            driver.is_surveyed, token = True, context.token()
+            driver.survey = token = context.token()
             asked = [one for one in tasks if not (one.operation and one.phase is Phase.STARTING)]
             for local in asked:
                 local.survey = token
@@ -366,7 +366,9 @@ class Worker:
 
     def _on_surveyed(self, item: i.Surveyed) -> None:
         driver, now_ms = self._drivers[item.driver], self._context.now_ms
-        driver.is_surveyed = False
+        if item.token != driver.survey:
+            return
+        driver.survey = 0
         is_back = item.stopped is None and driver.outage.is_down
         self._note_engine(item.driver, is_down=item.stopped is not None)
         if is_back:
@@ -513,7 +515,7 @@ class Worker:
         due += [
             driver.survey_due_ms
             for driver in self._drivers.values()
-            if driver.survey_due_ms is not None and not driver.is_surveyed
+            if driver.survey_due_ms is not None and not driver.survey
         ]
         report_due_ms = self._outbox.next_due_ms(self._tasks, now_ms)
         if report_due_ms is not None:
