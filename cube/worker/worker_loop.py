@@ -130,11 +130,9 @@ class WorkerLoop:
         """
         self._on_started, self._on_engine_changed = on_started, on_engine_changed
         self.attachments, self.interruptions = Attachments(states), Interruptions()
-        self._worker = worker
-        self._node_id = node_id
+        self._worker, self._node_id = worker, node_id
         self._drivers = drivers
-        self._prober = prober
-        self._clock = clock
+        self._prober, self._clock = prober, clock
         self._states = states
         self._is_caught_up = is_caught_up
         self._propose = propose
