@@ -60,7 +60,7 @@ class NotifyLoop:
         self._clock = clock
         self._damper = Damper()
         self._search_due_ms = 0
-        self._has_led = False
+        self._role = (False, False)  # whether this node had a quorum, and led, at the last tick
         self._quorum = QuorumWatch()
         # keyed by name and creation time, so that a replaced target starts afresh
         self._couriers: dict[tuple[str, int], _Courier] = {}
@@ -81,11 +81,11 @@ class NotifyLoop:
         reports = lost is not None and is_reporter(state, own_id, members)
         self._quorum.step(lost, clock.now_ms(), clock.monotonic_ms(), reports=reports)
         leads = status.leads and status.quorum
-        if leads and not self._has_led:
+        if status.quorum and self._role != (True, leads):
             # Deliveries that failed while this node was cut off must not delay the next ones.
             for courier in self._couriers.values():
                 courier.due_ms = 0
-        self._has_led = leads
+        self._role = (status.quorum, leads)
         if leads:
             await self._announce(state)
         else:

@@ -138,6 +138,17 @@ async def test_one_survivor_reports_a_lost_quorum_but_not_an_election() -> None:
     assert rig.titles() == ["no quorum, as seen from n1", "resolved: no quorum, as seen from n1"]
 
 
+async def test_node_that_was_cut_off_reports_its_lost_quorum_as_soon_as_it_is_back() -> None:
+    rig = Rig("ops")
+    rig.sender.failures["ops"] = REFUSED
+    rig.elect(None)
+    await rig.wait(200)
+    rig.sender.failures.clear()
+    rig.elect("n3")
+    await rig.wait(20)
+    assert rig.titles() == ["no quorum, as seen from n1", "resolved: no quorum, as seen from n1"]
+
+
 async def test_heartbeat_is_sent_every_minute_but_only_with_a_quorum() -> None:
     rig = Rig("alive")
     before = rig.world.state.index
