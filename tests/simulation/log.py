@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 import msgspec
 
 from cube.asyncutil.counter import WaitableCounter
+from cube.cluster import log_follower
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import (
     ENTRY_BYTES_MAX,
@@ -23,6 +24,7 @@ from cube.ports.log import (
     Taken,
     Voter,
 )
+from cube.raft.learner import LEADER_CONFIRMATION_TIMEOUT_S
 from tests.simulation.journal import Entry, Stored
 from tests.simulation.leader import serve
 from tests.simulation.raft import Member, Wire
@@ -72,6 +74,7 @@ class RaftLog:
         # Used only by learners. Holds the leader reported by the member that this learner
         # replicates from.
         self._reported_leader: str | None = None
+        self._forgetting: asyncio.TimerHandle | None = None  # forgets a leader that nobody confirms
         self._status = self._compute_status()
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
@@ -330,11 +333,19 @@ class RaftLog:
         if disk.base <= decoded.before <= disk.committed:
             member.store(decoded.before, decoded.entries)
             member.catch_up(decoded.before + len(decoded.entries))
-        self._reported_leader = decoded.leader
-        self._on_change()
+        self._report_leader(decoded.leader)
+        if self._forgetting is not None:
+            self._forgetting.cancel()
+        # Idle periods lengthen the polls, and the timeout with them.
+        timeout_s = LEADER_CONFIRMATION_TIMEOUT_S * stretch * log_follower.LONG_POLL_MS / 1000
+        self._forgetting = member.loop.call_later(timeout_s, self._report_leader, None)
         has_more = decoded.committed > disk.committed
         position = msgspec.structs.replace(self.position(), office=decoded.leader or NO_LEADER)
         return Taken(position, decoded.leader is not None, has_more)
+
+    def _report_leader(self, leader: str | None) -> None:
+        self._reported_leader = leader
+        self._on_change()
 
     # Adding and removing voters
 
