@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
@@ -13,6 +14,7 @@ from cube.agent.cluster_view import ClusterView
 from cube.agent.dependencies import Outside
 from cube.agent.metrics import NodeTelemetry
 from cube.agent.node import Loops, Node
+from cube.agent.notifications import keep_notifying
 from cube.agent.peers import PeerRequestHandler
 from cube.agent.removal import until_removed
 from cube.cluster.cluster_clock import ClusterClock
@@ -161,7 +163,7 @@ class Agent:
             take_key=lambda _key: None,
         )
         self._simulated_host = SimulatedHost(node_facts, self.keeper)
-        self.served = InProcessApi(self)
+        self.served = InProcessApi(self, agents)
 
     def status(self) -> LogStatus:
         return self.view.log_status()
@@ -204,6 +206,11 @@ class Agent:
 
         def extra_loops() -> Loops:
             loops = {} if self.volumes is None else self.volumes.loops(self, dependencies)
+            if self.host.sender is not None:
+                base = SimpleNamespace(
+                    cluster=self.view, feed=self.feed, state=self.view.state, time=self.time
+                )
+                loops = {**loops, "notify": keep_notifying(cast("Any", base), self.host.sender)}
             return {"states": self.keeper.run(repair_dependencies), **loops}
 
         node_task = asyncio.create_task(node.run(found, extra_loops))

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import Mock
+from urllib.parse import urlencode
 
 import msgspec
-from aiohttp import StreamReader, web, web_app
+from aiohttp import ClientError, StreamReader, web, web_app
 from aiohttp.test_utils import make_mocked_request
+from yarl import URL
 
 from cube.api.app import make_app
 from cube.api.call import Api
+from cube.cli.commands.status import status
+from cube.cli.context import Settings
+from cube.client.client import Client
+from cube.client.transport import Answer, Request
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 
@@ -22,12 +32,13 @@ if TYPE_CHECKING:
 # HTTP status codes after which a client should retry
 RETRYABLE_STATUSES = frozenset({408, 429, 503, 504, 507})
 BODY_BYTES_MAX = 1 << 20
+FORWARD_TIMEOUT_S = 3.0
 
 
 class InProcessApi:
     """The HTTP API of one simulated agent."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, agents: Mapping[str, Any]) -> None:
         api = Api(
             cluster=agent.view,
             peers=agent.peer_handler,
@@ -36,6 +47,7 @@ class InProcessApi:
             clock=agent.time,
             new_id=agent.new_id,
         )
+        api.session = cast("Any", _Session(agent, agents))
         self._app = make_app(api)
         self._app.on_startup.freeze()
         self._app.freeze()
@@ -47,13 +59,10 @@ class InProcessApi:
         key.
         """
         data = b"" if body is NO_BODY else msgspec.json.encode(body)
-        content = StreamReader(Mock(_reading_paused=False), BODY_BYTES_MAX, loop=_loop())
-        content.feed_data(data)
-        content.feed_eof()
         headers = {"Host": "localhost", "Idempotency-Key": key, "Content-Length": str(len(data))}
         if data:
             headers["Content-Type"] = "application/json"
-        request = make_mocked_request(method, path, headers, payload=content, app=self._app)
+        request = make_mocked_request(method, path, headers, payload=_stream(data), app=self._app)
         response = await self._app._handle(request)
         assert isinstance(response, web.Response)
         response_body = cast("bytes", response.body or b"")
@@ -62,6 +71,60 @@ class InProcessApi:
         if response.status in RETRYABLE_STATUSES:
             raise Unavailable(response_body.decode())
         return response.status, response_body
+
+
+class _Session:
+    """A stand-in for the aiohttp session with which the API reads from other nodes."""
+
+    def __init__(self, agent: Agent, agents: Mapping[str, Agent]) -> None:
+        self._agent, self._agents = agent, agents
+
+    @asynccontextmanager
+    async def request(self, method: str, url: URL, **options: Any) -> AsyncIterator[object]:
+        path, name = url.with_query(options["params"]).path_qs, url.host or ""
+        try:
+            code, body = await self._agent.network.ask(
+                self._agent.host.name,
+                name,
+                lambda: self._agents[name].served.ask(method, path, NO_BODY, "forwarded"),
+                FORWARD_TIMEOUT_S,
+            )
+        except Unavailable as error:
+            raise ClientError(str(error)) from None
+        yield SimpleNamespace(status=code, content=_stream(body))
+
+
+class _Replay:
+    """A transport for the synchronous client, which has only the responses fetched so far."""
+
+    def __init__(self) -> None:
+        self.answers: dict[str, Answer] = {}
+
+    def send(self, request: Request) -> Answer:
+        target = f"{request.path}?{urlencode(request.query)}"
+        if target not in self.answers:
+            raise _NotFetched(target)
+        return self.answers[target]
+
+
+class _NotFetched(Exception):
+    """The client needs the response for a path and query."""
+
+
+async def cube_status(api: InProcessApi) -> str:
+    """Return the output of `cube status`, by running it again after each response that it needs."""
+    settings, replay = Settings(), _Replay()
+    settings._client = Client(["localhost"])
+    settings._client._transport = cast("Any", replay)
+    while True:
+        try:
+            with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()):
+                cast("Any", status).callback(settings, None)
+        except _NotFetched as missing:
+            code, body = await api.ask("GET", str(missing), NO_BODY, "status")
+            replay.answers[str(missing)] = Answer(code, {}, body)
+        else:
+            return output.getvalue()
 
 
 def forget_apps() -> None:
@@ -81,5 +144,9 @@ def command_id(method: str, path: str, key: str) -> CommandId:
     return CommandId(hashlib.blake2b(text.encode(), digest_size=16).hexdigest())
 
 
-def _loop() -> asyncio.AbstractEventLoop:
-    return asyncio.get_running_loop()
+def _stream(data: bytes) -> StreamReader:
+    loop = asyncio.get_running_loop()
+    content = StreamReader(Mock(_reading_paused=False), BODY_BYTES_MAX, loop=loop)
+    content.feed_data(data)
+    content.feed_eof()
+    return content

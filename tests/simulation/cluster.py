@@ -75,8 +75,7 @@ class Cluster:
         self.counts: Counter[str] = Counter()  # counts of user actions and faults
         self._asked: dict[str, PeerAgent] = self.agents  # type: ignore[assignment]
         self._digest = hashlib.sha256()
-        for _ in range(size):
-            self.add_host()
+        self.resize(size)
 
     # Event history
 
@@ -120,6 +119,13 @@ class Cluster:
         join = tuple(f"{host_name}:7700" for host_name in self.hosts)
         self.hosts[name] = Host(name, self.time, str(self.seed), join)
         return name
+
+    def resize(self, size: int) -> None:
+        """Replace the hosts, before any agent has started."""
+        self.hosts.clear()
+        self._host_count = 0
+        for _ in range(size):
+            self.add_host()
 
     def take_away(self, name: str) -> None:
         """Remove the host and its disk permanently."""

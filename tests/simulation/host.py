@@ -12,6 +12,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchLease, RunState
+from cube.ports.notify import Sender
 from cube.ports.prober import Probed
 from tests.fakes.disk import FakeDisk
 from tests.fakes.driver import FakeAttempt, FakeDriver, FakeHost
@@ -21,6 +22,7 @@ from tests.support.builders import START_MS
 
 CLUSTER = ClusterId("cluster")
 BOOTED_MS = 1_000  # the monotonic time at which a simulation begins
+STARTUP_MS = 500  # the time that a task needs before it can serve
 
 
 class HostClock:
@@ -59,6 +61,9 @@ class Host:
         self.join = join
         self.full_since_s = math.inf
         self.has_space_since_s = 0.0
+        self.has_inodes = self.has_memory = True
+        self.missing_images: frozenset[str] = frozenset()  # the host can neither find nor pull them
+        self.sender: Sender | None = None  # if set, the agent runs its notify loop
 
     def fill_disk(self, *, is_full: bool) -> None:
         """Make the disk full, or free its space again.
@@ -138,11 +143,15 @@ class Driver(FakeDriver):
         attempt = super()._run(launch)
         if launch.lease is not None:
             self._watch_lease(attempt, _lease_watch(launch, launch.lease))
+        if not self._this_host.has_memory:
+            self._later(attempt, STARTUP_MS // 2, lambda: self._end(launch.task_id, 137, True))
         return attempt
 
     async def _misbehave(self, launch: Launch, step: str) -> None:
-        if self._this_host.disk.is_broken:
+        if self._this_host.disk.is_broken or not self._this_host.has_inodes:
             raise DriverFailed("host_refused", "No space left on device", transient=True)
+        if launch.image in self._this_host.missing_images:
+            raise DriverFailed("image_missing", f"no such image: {launch.image}", transient=False)
         await super()._misbehave(launch, step)
 
     def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:

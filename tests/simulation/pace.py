@@ -26,7 +26,7 @@ from cube.manager import leader_loop, voter_loop
 from cube.trust.joining import registration
 from cube.worker import exec_audit, orphans, usage_history
 from cube.worker.core.settings import WorkerSettings
-from cube.worker.driver_facts import DriverFacts
+from cube.worker.driver_facts import REFRESH_MS, DriverFacts
 
 # Each row is (module, constant, value when the cluster is busy, value when it is idle).
 _INTERVALS: tuple[tuple[object, str, float, float], ...] = (
@@ -73,6 +73,10 @@ class Pace:
             for (module, name, _, _), value in zip(_INTERVALS, before, strict=True):
                 setattr(module, name, value)
             DriverFacts.run.__defaults__ = defaults
+
+    def watch_engines(self) -> None:
+        """Check the engines as often as in production. Call this before any agent starts."""
+        DriverFacts.run.__defaults__ = (REFRESH_MS,)
 
     def _set(self, *, is_quiet: bool) -> None:
         for module, name, busy, quiet in _INTERVALS:

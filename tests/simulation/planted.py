@@ -16,14 +16,17 @@ from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
 from cube.drivers.process.lease import LeaseWatch
+from cube.manager.host_loss import HostLoss
 from cube.model import failovers, leases
 from cube.model.commands import ApplyPlan, Command
+from cube.model.diagnostics.forecast import Surroundings
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
 from cube.model.leases import LATENESS_MS, wait_ms
 from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
 from cube.model.volume_options import options_of_set
+from cube.notify.core import damping
 from cube.ports.log import RaftRole
 from cube.scheduler import failovers as failover_decisions
 from cube.scheduler import liveness, rollout, singleton
@@ -248,9 +251,28 @@ def max_loss_is_not_checked(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(module, "options_of_set", options)
 
 
+def forecast_ignores_the_quorum(patch: pytest.MonkeyPatch) -> None:
+    """Promise that tasks are replaced even if the lost host is the only voter."""
+    patch.setattr(Surroundings, "keeps_quorum", lambda *_: True)
+
+
+def forecast_ignores_images(patch: pytest.MonkeyPatch) -> None:
+    """Promise that a task comes back on a host that cannot get its image."""
+    patch.setattr(HostLoss, "lacks", lambda *_: "")
+
+
+def outage_is_announced_late(patch: pytest.MonkeyPatch) -> None:
+    """Let every problem last for two minutes before it is announced."""
+    patch.setattr(damping, "_delay_ms", lambda _finding: 120_000)
+
+
+def all_clear_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(damping, "clear_after_ms", lambda *_: 1 << 50)
+
+
 def plant(name: str) -> None:
     """Inject the named bug for the rest of this process's lifetime."""
-    bugs = PLANTED + PLANTED_IN_VOLUMES + PLANTED_IN_FAILOVERS
+    bugs = PLANTED + PLANTED_IN_VOLUMES + PLANTED_IN_FAILOVERS + PLANTED_IN_OUTAGES
     {bug.__name__: bug for bug in bugs}[name](pytest.MonkeyPatch())
 
 
@@ -277,4 +299,11 @@ PLANTED_IN_FAILOVERS: tuple[Plant, ...] = (
     unknown_round_counts_as_lost,
     copy_is_dated_at_its_end,
     max_loss_is_not_checked,
+)
+# These bugs need the scenario with outages.
+PLANTED_IN_OUTAGES: tuple[Plant, ...] = (
+    forecast_ignores_the_quorum,
+    forecast_ignores_images,
+    outage_is_announced_late,
+    all_clear_is_forgotten,
 )

@@ -10,7 +10,12 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.planted import PLANTED, PLANTED_IN_FAILOVERS, PLANTED_IN_VOLUMES
+from tests.simulation.planted import (
+    PLANTED,
+    PLANTED_IN_FAILOVERS,
+    PLANTED_IN_OUTAGES,
+    PLANTED_IN_VOLUMES,
+)
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
@@ -72,6 +77,13 @@ def test_simulated_failovers_lose_only_the_announced_writes(seed: int) -> None:
     assert summary["happened"]["write: given up"] > 0
 
 
+def test_simulated_outages_are_forecast_and_reported() -> None:
+    code, summary, report = simulate("--outages", "--first", 5, "--seeds", 3)
+    assert code == 0, report
+    assert summary["happened"]["checked: long outages"] > 0
+    assert summary["happened"]["checked: comes_back"] > 0
+
+
 def test_simulator_reports_an_injected_bug() -> None:
     code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
     assert code == FAILED
@@ -100,5 +112,14 @@ def test_simulator_detects_every_bug_injected_into_moves(name: str) -> None:
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_FAILOVERS])
 def test_simulator_detects_every_bug_injected_into_failovers(name: str) -> None:
     code, summary, _ = simulate("--failover", "--planted", name, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert summary["failed_seeds"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_OUTAGES])
+def test_simulator_detects_every_bug_injected_into_forecasts_and_alarms(name: str) -> None:
+    code, summary, _ = simulate("--outages", "--planted", name, "--seeds", 3 * SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]

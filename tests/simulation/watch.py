@@ -305,6 +305,8 @@ def _is_justified(state: ClusterState, job: Job, task: Task, reason: StopReason)
             return any(True for _ in _others_in_slot(state, job, task))
         case StopReason.FAILED | StopReason.REJECTED:
             return any(True for _ in _others_in_slot(state, job, task))
+        case StopReason.PREEMPTED:
+            return state.settings.preemption
         case StopReason.REBALANCE:
             return state.settings.rebalance
         case StopReason.RUN_REPLACED | StopReason.RUN_OVER:

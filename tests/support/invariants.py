@@ -418,7 +418,8 @@ def _standbys(state: ClusterState) -> list[str]:
             problems.append(f"the copy of standby {standby.id} has other volumes")
     for operation in storage.active():
         source = state.nodes.get(operation.request.source)
-        if operation.request.kind == "failover" and source and source.status == "ready":
+        is_back = source and source.status == "ready" and not source.engine_down_at_ms
+        if operation.request.kind == "failover" and is_back:
             problems.append(f"failover {operation.id} continues although its node is back")
     return problems
 
