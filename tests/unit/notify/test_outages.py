@@ -124,6 +124,18 @@ async def test_task_that_exits_with_0_is_reported_unless_it_is_a_set_up_step(
     assert rig.titles() == ["web.g.0 is not serving"] * is_reported
 
 
+async def test_task_that_one_node_after_another_rejects_is_reported() -> None:
+    rig = running(2)
+    world = rig.world
+    world.do(c.StopTask(world.live("web")[0].id))
+    world.advance_tasks()
+    for _ in range(4):
+        await schedule(rig, 16)
+        if task := world.live("web").get(0):
+            world.report(task, "rejected", reason="pull_failed", released=True)
+    assert [title.split()[0] for title in rig.titles()] == ["web.g.0"]
+
+
 async def test_system_job_that_stops_serving_on_one_node_is_reported() -> None:
     rig = Rig("ops")
     rig.world.submit(job("web", one(), type=JobType.SYSTEM))
