@@ -261,9 +261,6 @@ class JobGaps:
             return False
         if tasks and not _is_planned(tasks[-1]):
             return False
-        is_retry = len(tasks) > 1 and tasks[-2].version == tasks[-1].version
-        if is_retry and tasks[-2].state is TaskState.REJECTED:
-            return False
         patience_ms = group.update.deadline_ms
         if deployment is None or deployment.status is DeploymentStatus.RUNNING:
             patience_ms = max(patience_ms, PATIENCE_MS)
