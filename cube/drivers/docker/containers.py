@@ -296,15 +296,21 @@ def attempts_so_far(client: Client, node_labels: NodeLabels, launch: Launch) -> 
                 f"attempt {container.attempt} of task {launch.task_id} was started already",
                 transient=False,
             )
-        if container.attempt < launch.attempt and container.is_running:
-            # An engine that cannot save a container's exit goes on listing it as running.
-            if (inspected := inspect(client, container.id)) and not inspected["State"]["Running"]:
-                message = "the engine could not record a container's exit; its disk may be full"
-                raise DriverFailed("engine_error", message, transient=True)
+        if container.attempt < launch.attempt and _still_runs(client, container):
             raise DriverFailed(
                 "still_running", f"attempt {container.attempt} still runs", transient=True
             )
     return others
+
+
+def _still_runs(client: Client, container: Found) -> bool:
+    """Return True if a listed container is really running.
+
+    If the engine's disk is full when a container exits, its list says "running" until the container
+    is next started, renamed or removed.
+    """
+    inspected = inspect(client, container.id) if container.is_running else None
+    return inspected is not None and bool(inspected["State"]["Running"])
 
 
 def _retire(client: Client, node_labels: NodeLabels, older: Sequence[Found]) -> None:
@@ -456,7 +462,7 @@ def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_log
     """
     task_containers = listing(client, node_labels, task_id)
     for container in task_containers:
-        if container.is_running and not container.is_kept:
+        if not container.is_kept and _still_runs(client, container):
             raise DriverFailed(
                 "still_running",
                 f"attempt {container.attempt} of task {task_id} runs",

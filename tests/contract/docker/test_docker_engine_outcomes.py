@@ -197,9 +197,9 @@ async def test_start_on_full_disk_fails_transiently_and_leaves_no_container() ->
     with private_engine("--disk", "24") as engine:
         rig = await opened(engine)
         try:
-            stays, dies = rig.launch(new_task_id()), rig.launch(new_task_id())
-            await run(rig, stays)
-            await run(rig, dies)
+            stays, restarts, ends = (rig.launch(new_task_id()) for _ in range(3))
+            for one in (stays, restarts, ends):
+                await run(rig, one)
             filler = engine.home / "data" / "filler"
             with contextlib.suppress(OSError), filler.open("wb") as file:
                 while True:
@@ -210,12 +210,17 @@ async def test_start_on_full_disk_fails_transiently_and_leaves_no_container() ->
                 await run(rig, launch)
             assert (failed.value.code, failed.value.transient) == ("disk_full", True)
             assert (await rig.driver.inspect(stays.task_id, 1)).state is RunState.RUNNING
-            # The engine cannot record this exit, and goes on listing the container as running.
-            os.kill(rig.inspected(dies.task_id)["State"]["Pid"], signal.SIGKILL)
-            await ended(rig, dies.task_id)
-            with pytest.raises(DriverFailed, match=r"disk may be full|free some space"):
-                await run(rig, msgspec.structs.replace(dies, attempt=2))
+            # The engine cannot record these exits, and goes on listing the containers as running.
+            for one in (restarts, ends):
+                os.kill(rig.inspected(one.task_id)["State"]["Pid"], signal.SIGKILL)
+                await ended(rig, one.task_id)
+            second = msgspec.structs.replace(restarts, attempt=2)
+            with pytest.raises(DriverFailed, match="free some space"):
+                await run(rig, second)
             filler.unlink()
+            assert (await run(rig, second)).state is RunState.RUNNING
+            await rig.driver.remove(ends.task_id, keep_logs=True)
+            assert len(rig.client.containers()) == 2
             assert (await run(rig, launch)).state is RunState.RUNNING
             assert len(rig.containers(launch.task_id)) == 1
         finally:
