@@ -24,7 +24,7 @@ from cube.scheduler.why.explain import explain, explain_job
 
 NEW_JOB = JobId("dry-run")  # cannot collide with a real job id, since those are random
 
-Foreseeable = c.SubmitJob | c.SetDrain | c.SetNodeStatus
+Foreseeable = c.SubmitJob | c.SetDrain
 Slots = dict[tuple[str, int], list[Task]]
 
 
@@ -42,8 +42,6 @@ def dry_run(state: ClusterState, now_ms: int, body: Foreseeable) -> DryRun:
     else:
         tasks = state.tasks_of_node(body.node_id)
         about = {task.job_id for task in tasks if not task.ended}
-        if isinstance(body, c.SetNodeStatus):
-            body = msgspec.structs.replace(body, term=state.term)
         outcome = fork.do(body)
     if isinstance(outcome, Rejected):
         return DryRun(outcome, state.index)

@@ -35,10 +35,11 @@ from cube.scheduler import filters
 from cube.scheduler.failures import FAILED_STATES
 from cube.scheduler.locality import local_volumes
 
-# The limit on the work for all hosts together. A unit is one task that is looked at.
-WORK_MAX = 5_000_000
+# The limit on the work for all hosts together. A unit takes about a microsecond.
+WORK_MAX = 10_000_000
 JOB_WORK = 30  # for listing a job under a host; this also limits the size of the result
 CHANGED_JOB_WORK = 1_000
+CHANGED_TASK_WORK = 50  # for each task of such a job
 JOB_HOSTS_MAX = 5
 START_MS = 2_000  # the assumed time to start a task, unless the present task's is known
 START_MS_MAX = 120_000  # a longer time since its creation is probably not that of a start
@@ -71,8 +72,11 @@ def forecast(
             continue
         hosts.append(_host(before, after, node, usual))
         failovers |= {(node.id, name) for one in _failovers(before, after) for name in one.names}
-        work += len(state.tasks) + JOB_WORK * (len(state.jobs) + len(state.nodes))
-        work += sum(CHANGED_JOB_WORK + 10 * len(state.ids_of_job(id_)) for id_ in after.serving)
+        work += len(state.tasks) + len(state.nodes) + JOB_WORK * len(state.jobs)
+        work += sum(
+            CHANGED_JOB_WORK + CHANGED_TASK_WORK * len(state.ids_of_job(id_))
+            for id_ in after.serving
+        )
     return Forecast(tuple(hosts), tuple(unchecked), frozenset(failovers))
 
 

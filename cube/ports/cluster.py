@@ -18,7 +18,6 @@ from cube.model.commands import (
     Body,
     InstallGossipKey,
     SetDrain,
-    SetNodeStatus,
     SubmitJob,
     TaskReport,
 )
@@ -247,9 +246,7 @@ class Cluster(Protocol):
         """
         ...
 
-    async def dry_run(
-        self, state: ClusterState, body: SubmitJob | SetDrain | SetNodeStatus
-    ) -> DryRun:
+    async def dry_run(self, state: ClusterState, body: SubmitJob | SetDrain) -> DryRun:
         """Predict the command's effect without changing the state.
 
         Dry runs are computed locally, one at a time and off the event loop. Raise Unavailable on

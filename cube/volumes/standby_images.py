@@ -6,7 +6,6 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
 from cube.model.task import Task
@@ -19,9 +18,10 @@ _log = logging.getLogger(__name__)
 
 
 async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, task: Task) -> None:
-    """Pull the task's image, or copy it from the task's node if no registry has it.
+    """Pull the task's image, or copy it from the task's node if that is the only way.
 
-    Raise DriverFailed if the task could not start on this node.
+    The task must have started, so that its digest is known if it has one. Raise DriverFailed
+    if it could not start on this node.
     """
     group, home = state.group_of(task), state.nodes.get(task.node_id)
 
@@ -34,13 +34,13 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
                 _log.info("standby_image_not_copied task=%s cause=%r", task.name, str(error))
 
     # The image was built or loaded on the home. A registry's image of that name would be another.
-    is_local = bool(task.started_at_ms) and not state.digest_for(task)
+    is_local = not state.digest_for(task)
     if is_local:
         await copy_from_home()
     try:
         await pull(state, task)
-    except DriverFailed as error:
-        if is_local or error.code not in ("image_missing", IMAGE_ABSENT):
+    except DriverFailed:
+        if is_local:
             raise
         await copy_from_home()
         await pull(state, task)

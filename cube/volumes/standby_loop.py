@@ -313,7 +313,9 @@ class StandbyLoop:
             standby = state.storage.standby(id_)
             volume_set = None if standby is None else rounds.copied_set(state, standby)
             found = [] if volume_set is None else tasks_of_set(state, volume_set)
-            tasks = {(task.job_id, task.group, task.version): task for task in found if task.live}
+            # Until a task has started, nobody knows which image its tag stands for.
+            started = (task for task in found if task.live and task.started_at_ms)
+            tasks = {(task.job_id, task.group, task.version): task for task in started}
             due_ms = {key: due_ms.get(key, self._clock.monotonic_ms()) for key in tasks}
             for key, task in tasks.items():
                 if due_ms[key] > self._clock.monotonic_ms():

@@ -16,12 +16,13 @@ from typing import Any
 
 from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.manager.dry_run import dry_run
+from cube.manager.forecast import forecast
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.forecast import Surroundings
 from cube.model.ids import JobId
 from cube.model.job import JobSpec, Placement
-from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, facts, group, job
@@ -94,11 +95,13 @@ def main(args: list[str]) -> dict[str, Any]:
         return lambda: dry_run(state, now_ms, c.SubmitJob(spec, JobId("new")))
 
     updated = job_spec("job-7", 100, Resources(107, 64 * MIB, 0), "two")
-    lost = c.SetNodeStatus(state.term, node, NodeStatus.DOWN)
+    voters = frozenset(state.nodes[id_].facts.member for id_ in sorted(state.nodes)[:5])
+    around = Surroundings(voters=voters)
     result = {
         "new_job": timed(plan(state, job_spec("new", 100, Resources(200, 256 * MIB, 0))), runs),
         "update_one_by_one": timed(plan(state, updated), runs),
-        "lose": timed(lambda: dry_run(state, now_ms, lost), runs),
+        "lose": timed(lambda: forecast(state, now_ms, around, node), runs),
+        "lose_any": timed(lambda: forecast(state, now_ms, around), runs),
         "drain": timed(lambda: dry_run(state, now_ms, c.SetDrain(node, 300_000)), runs),
     }
     cluster.submit(job_spec("big", 100, Resources(7900, 15 * GIB, 0)))

@@ -13,10 +13,12 @@ import msgspec
 import pytest
 
 from cube.manager.dry_run import dry_run
+from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus
 from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.forecast import Surroundings
 from cube.model.ids import JobId
 from cube.model.job import (
     Affinity,
@@ -363,7 +365,11 @@ def test_draining_or_losing_a_node_moves_tasks_as_dry_run_predicted(seed: int) -
     run = World(f"run-{seed}", before, past.now_ms)
     drain, loss = c.SetDrain(node_id, 600_000), c.SetNodeStatus(1, node_id, NodeStatus.DOWN)
     command: c.SetDrain | c.SetNodeStatus = drain if seed % 2 else loss
-    prediction = dry_run(before, past.now_ms, command)
+    if isinstance(command, c.SetDrain):
+        prediction = dry_run(before, past.now_ms, command)
+    else:
+        found = forecast(before, past.now_ms, Surroundings(voters=frozenset({"other"})), node_id)
+        prediction = DryRun(Done(), before.index, found.effects, ",".join(found.unchecked))
     run.do(command)
     assert prediction.cut == ""
     run.settle(DAY_MS)

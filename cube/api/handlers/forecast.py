@@ -35,7 +35,7 @@ from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus
-from cube.model.units import listed, plural
+from cube.model.units import format_duration, listed, plural
 from cube.model.views.forecast import (
     STAYS_DOWN,
     AbsentView,
@@ -51,11 +51,11 @@ ASK_TIMEOUT_S = 2.0  # for all nodes together; one that does not answer is assum
 ASKS_MAX = 16  # the number of nodes that are asked at once
 BRIEF_WAIT_S = 3.0
 KEEP_MS = 10_000  # the age of a standby's copy and a node's images change without a log entry
-# With more hosts times tasks, a forecast takes a noticeable time. It is then kept longer, even if
-# the state changes, and a command that only mentions it hardly waits for it.
-LARGE = 20_000
-LARGE_KEEP_MS = 120_000
-LARGE_WAIT_S = 0.2
+# With more hosts times tasks, a forecast takes a noticeable time. It is then kept even if the state
+# changes, for a millisecond per host and task, and a command that only mentions it hardly waits.
+LARGE = 2_000
+LARGE_KEEP_MS_MAX = 120_000
+LARGE_WAIT_S = 0.3
 # A deploy does not wait for the forecast of a cluster or a job with more tasks than this.
 DEPLOY_TASKS_MAX = 2_000
 DEPLOY_COUNT_MAX = 50
@@ -64,20 +64,25 @@ NAMES_SHOWN_MAX = 3
 
 async def show_forecast(call: Call) -> Reply[ForecastView]:
     """Show which jobs would stay up, come back or stay down if any one host died."""
-    is_brief = query.flag(call.query, "brief")
-    if is_brief:
-        found = await recent_forecast(call)
-    else:
+    is_brief, age_ms = query.flag(call.query, "brief"), 0
+    if not is_brief:
         async with call.api.plan_queue.turn(call.actor):
             found = call.api.forecasts.put(_key(call.api.cluster), await _compute(call))
-    if found is None:
-        verdict = "not known yet"
-        view = ForecastView(
-            survives=False, verdict=verdict, hosts=(), unchecked=(), index=call.state.index
-        )
-        return call.json(view)
+    elif recent := await recent_forecast(call):
+        found = recent
+    elif last := call.api.forecasts.last():
+        found, age_ms = last
+    else:
+        verdict, index = "not known yet", call.state.index
+        return call.json(ForecastView(survives=False, verdict=verdict, hosts=(), index=index))
     state, is_app = call.state, bool(call.identity.app)
-    return await call.in_thread(lambda: call.json(_view(state, found, is_app, is_brief)))
+
+    def reply() -> Reply[ForecastView]:
+        view = _view(state, found, is_app, is_brief)
+        verdict = f"{format_duration(age_ms)} ago: {view.verdict}" if age_ms else view.verdict
+        return call.json(msgspec.structs.replace(view, verdict=verdict))
+
+    return await call.in_thread(reply)
 
 
 def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) -> ForecastView:
@@ -129,10 +134,11 @@ def _any_of(nodes: Iterable[str]) -> str:
 async def recent_forecast(call: Call) -> Forecast | None:
     """Return a forecast for a command that must not wait long, or None if it is not ready in time."""
     cluster = call.api.cluster
-    is_large = _is_large(cluster.state())
+    size = _size(cluster.state())
+    is_large = size > LARGE
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(LARGE_WAIT_S if is_large else BRIEF_WAIT_S):
-            keep_ms = LARGE_KEEP_MS if is_large else KEEP_MS
+            keep_ms = min(size, LARGE_KEEP_MS_MAX) if is_large else KEEP_MS
             return await call.api.forecasts.get(_key(cluster), keep_ms, lambda: _compute(call))
     return None
 
@@ -194,13 +200,13 @@ async def risks_of(
     return tuple(host for host in hosts if _down(host))
 
 
-def _is_large(state: ClusterState) -> bool:
-    return len(state.nodes) * len(state.tasks) > LARGE
+def _size(state: ClusterState) -> int:
+    return len(state.nodes) * len(state.tasks)
 
 
 def _key(cluster: Cluster) -> Hashable:
     state, voters = cluster.state(), voters_of(cluster)
-    return None if _is_large(state) else state.index, voters.voters, voters.silent
+    return None if _size(state) > LARGE else state.index, voters.voters, voters.silent
 
 
 async def _compute(call: Call) -> Forecast:

@@ -24,6 +24,12 @@ class Latest(Generic[T]):
         self._known = key, value, self._clock.monotonic_ms()
         return value
 
+    def last(self) -> tuple[T, int] | None:
+        """Return the latest result for any key, with its age."""
+        if self._known is None:
+            return None
+        return self._known[1], self._clock.monotonic_ms() - self._known[2]
+
     async def get(self, key: Hashable, age_ms_max: int, work: Callable[[], Awaitable[T]]) -> T:
         """Return a recent result for `key`, or else the result of `work`."""
         while running := [task for task in self._tasks if not task.done()]:

@@ -125,7 +125,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         {"type": "string", "default": "api", "examples": ["files shop"]},
     ),
     "prefix": ("Only jobs whose names begin like this.", _TEXT),
-    "brief": ("1: only the verdict, which may be two minutes old in a large cluster.", _FLAG),
+    "brief": ("1: only the verdict, which may be an earlier one in a large cluster.", _FLAG),
     "dry_run": ("1: choose the task and the port, but do not connect.", _FLAG),
     "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
     "retired": (

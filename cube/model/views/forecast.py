@@ -54,7 +54,7 @@ class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     survives: bool
     verdict: str
     hosts: tuple[HostForecastView, ...]
-    unchecked: tuple[str, ...]
+    unchecked: tuple[str, ...] = ()
     index: int
 
 

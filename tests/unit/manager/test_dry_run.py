@@ -16,10 +16,12 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.state_feed import StateFeed
 from cube.manager import simulation
 from cube.manager.dry_run import dry_run
+from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model import levels
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect
+from cube.model.diagnostics.forecast import Surroundings
 from cube.model.errors import Unavailable
 from cube.model.ids import JobId, NodeId
 from cube.model.job import (
@@ -33,7 +35,6 @@ from cube.model.job import (
     UpdateOrder,
     UpdatePolicy,
 )
-from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster, one, web
@@ -158,8 +159,8 @@ def test_dry_run_replaces_a_singleton_task_after_its_node_is_lost() -> None:
     cluster.submit(job("one", one(at_most_one=True)))
     cluster.settle()
     node_id = cluster.live("one")[0].node_id
-    loss = c.SetNodeStatus(0, node_id, NodeStatus.DOWN, "as if")
-    effect = only_effect(dry_run(cluster.state, cluster.now_ms, loss))
+    around = Surroundings(voters=frozenset({"other"}))
+    (effect,) = forecast(cluster.state, cluster.now_ms, around, node_id).effects
     assert (effect.groups, effect.displaced) == ({"g": GroupEffect(replace=1)}, 0)
 
 

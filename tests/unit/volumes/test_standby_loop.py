@@ -259,6 +259,20 @@ async def test_image_that_cannot_be_had_is_reported_until_it_arrives(
 
 
 @virtual
+async def test_image_is_fetched_only_once_its_task_has_started() -> None:
+    rounds = Rounds()
+    rounds.machine.do(c.RestartJob("db"))
+    rounds.machine.plan()
+    rounds.machine.advance_tasks()
+    rounds.machine.plan()
+    await asyncio.sleep(10)
+    assert (len(rounds.machine.live("db")), rounds.pulled) == (1, [])
+    rounds.machine.advance_tasks()
+    await asyncio.sleep(10)
+    assert rounds.pulled == [2]
+
+
+@virtual
 async def test_images_of_a_standbys_tasks_are_kept_from_garbage_collection() -> None:
     rounds = Rounds()
     assert wanted_images(rounds.machine.state, rounds.target) == {"docker.io/library/db:1"}
