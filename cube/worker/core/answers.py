@@ -233,9 +233,12 @@ def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool
     that failed or was rejected by all nodes (see scheduler.restart), it is rejected only if the
     error code is in TRANSIENT. All other errors count as a failed attempt.
     """
-    is_second_try = local.task is not None and local.task.placed_reason == StopReason.FAILED
-    may_do_better = failure.transient or failure.code in NODE_ERRORS
-    return may_do_better and (failure.code in TRANSIENT or not is_second_try)
+    placed_for = "" if local.task is None else local.task.placed_reason
+    # A lost task had its image, so other nodes may have it too, even if no registry does.
+    is_moving = placed_for in (StopReason.LOST, StopReason.REJECTED)
+    is_rare_image = is_moving and failure.code == "image_missing"
+    may_do_better = failure.transient or failure.code in NODE_ERRORS or is_rare_image
+    return may_do_better and (failure.code in TRANSIENT or placed_for != StopReason.FAILED)
 
 
 def _note_exit(local: LocalTask, observation: Observation) -> None:

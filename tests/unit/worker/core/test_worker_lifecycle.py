@@ -229,6 +229,17 @@ def test_replacement_task_that_cannot_start_is_marked_failed_unless_the_error_is
     in_world(scenario)
 
 
+@pytest.mark.parametrize("placed_reason", ["lost", "rejected"])
+def test_replacement_of_a_lost_task_is_rejected_at_once_if_no_registry_has_its_image(
+    placed_reason: str,
+) -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(placed_reason=placed_reason, env={"FAKE_PREPARE_ERROR": "image_missing"})
+        assert (await world.until_state(id_, S.REJECTED)).attempt == 1
+
+    in_world(scenario)
+
+
 def test_task_is_rejected_when_the_node_lacks_its_driver() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(driver="docker")
