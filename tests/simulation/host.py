@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 
 from cube.drivers.process.lease import LeaseWatch
+from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
@@ -151,7 +152,8 @@ class Driver(FakeDriver):
         if self._this_host.disk.is_broken or not self._this_host.has_inodes:
             raise DriverFailed("host_refused", "No space left on device", transient=True)
         if launch.image in self._this_host.missing_images:
-            raise DriverFailed("image_missing", f"no such image: {launch.image}", transient=False)
+            code = IMAGE_ABSENT if launch.docker.pull == "never" else "image_missing"
+            raise DriverFailed(code, f"no such image: {launch.image}", transient=False)
         await super()._misbehave(launch, step)
 
     def _watch_lease(self, attempt: FakeAttempt, watch: LeaseWatch) -> None:

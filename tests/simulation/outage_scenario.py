@@ -192,6 +192,8 @@ class Team(DatabaseOwner):
 
     async def update(self, _host: Host) -> None:
         for job in self.jobs.values():
+            if job["groups"]["g"].get("docker") == {"pull": "missing"}:
+                continue  # the rollout fails if it comes to a host that lacks the image
             for group in job["groups"].values():
                 group["env"] = {"VERSION": str(self.rng.random())}
             await self._run(job)
