@@ -8,6 +8,7 @@ from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.forecast import Surroundings, host_paths, image_of, is_pullable
+from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.images.references import digest_in
@@ -178,7 +179,8 @@ class HostLoss(Simulation):
         # A failover has checked the image already.
         if lacked.startswith("/") or (lacked and not self._has_failed_over(task)):
             self.lacking[job.id, task.group] = lacked
-            code = "mount_missing" if lacked.startswith("/") else "image_missing"
+            code = IMAGE_ABSENT if group and group.docker.pull == "never" else "image_missing"
+            code = "mount_missing" if lacked.startswith("/") else code
             return c.TaskReport(
                 task.id, task.attempt, TaskState.REJECTED, reason=code, released=True
             )

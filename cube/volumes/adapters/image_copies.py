@@ -91,6 +91,7 @@ class ImageCopier(HttpPeers):
         have = await fingerprint(engine, image)
         if have and have != await fingerprint(engine, f"{MARKS}:{mark}"):
             return
+        old = await engine.call(partial(image_store.inspect, reference=image))
         url = f"{self._scheme}://{address}/v1/internal/tasks/{task_id}/image"
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=STALL_S)
         try:
@@ -108,6 +109,9 @@ class ImageCopier(HttpPeers):
         except (aiohttp.ClientError, *STREAM_ERRORS) as error:
             raise _failed(describe(error)) from None
         await engine.call(lambda client: client.tag(image, MARKS, mark))
+        if old is not None:
+            with contextlib.suppress(DriverFailed):  # it is in use, or has another name
+                await engine.call(partial(image_store.remove_image, image_id=old["Id"], names=()))
 
     async def aclose(self) -> None:
         await self.close()
