@@ -140,6 +140,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
     assert standby.copy is not None
     second = format_time(standby.copy.at_ms)
     async with open_dashboard(world, tmp_path) as (api, browser):
+        api.cluster.voters = ("off-1",)
         api.shared.volumes = fake_volumes(world)
         page = await browser.open(f"http://{api.address}/ui/volumes")
         volumes = page.locator("section", has=page.locator("#volumes"))
@@ -159,3 +160,6 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
         await expect(failovers).to_contain_text(f"writes after {second} were abandoned")
         await failovers.get_by_role("button", name="Acknowledge").click()
         await expect(failovers).to_have_count(0)
+
+        await page.goto(f"http://{api.address}/ui/")
+        await expect(page.locator("#forecast")).to_contain_text("off-1, the only host that is up")
