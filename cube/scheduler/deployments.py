@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
+from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.task import Task
@@ -15,7 +16,7 @@ from cube.scheduler.failures import FAILED_STATES, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import up_to_date
+from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
 from cube.scheduler.work import WaitCause, WorkDraft
 
 # A deployment fails once nodes have rejected one slot's task this many times, because the nodes are
@@ -88,6 +89,7 @@ def _failure(group_pass: GroupPass) -> str:
     rejections: dict[int, int] = {}
     failures: dict[int, int] = {}
     failure_limit = _failure_limit(group_pass.draft.job)
+    nodes = min(len(group_pass.draft.state.nodes), REJECTING_NODES_MAX)
     for task in _failed_tasks(group_pass):
         if task.state is TaskState.FAILED:
             failures[task.slot] = failures.get(task.slot, 0) + 1
@@ -95,8 +97,10 @@ def _failure(group_pass: GroupPass) -> str:
                 return f"{task.name} failed: {status_message(task)}"
             continue
         rejections[task.slot] = rejections.get(task.slot, 0) + 1
-        if rejections[task.slot] >= REJECTIONS_MAX:
-            return f"{task.name} was rejected {REJECTIONS_MAX} times: {status_message(task)}"
+        # Any node that has not been tried may have what the others lack.
+        rejections_max = max(REJECTIONS_MAX, nodes if task.reason in NODE_ERRORS else 0)
+        if rejections[task.slot] >= rejections_max:
+            return f"{task.name} was rejected {rejections_max} times: {status_message(task)}"
     for task in group_pass.given_up:
         if task.state is TaskState.FAILED and up_to_date(group_pass.draft.job, task):
             return f"{task.name} failed: {status_message(task)}"

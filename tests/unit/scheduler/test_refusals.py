@@ -225,6 +225,16 @@ def test_rejected_service_task_fails_the_rollout_and_is_retried_with_backoff() -
     assert simulate(cluster, "web", {}, DAY_MS) == ["a"], "somebody has mended the host"
 
 
+@pytest.mark.parametrize("reason", sorted(NODE_ERRORS - TRANSIENT))
+@pytest.mark.parametrize("able", "abcde")
+def test_rollout_does_not_fail_before_the_only_able_node_is_tried(able: str, reason: str) -> None:
+    cluster = Cluster(*"abcde")
+    cluster.submit(web(1))
+    tried_nodes = simulate(cluster, "web", dict.fromkeys(set("abcde") - {able}, reason), 5_000)
+    assert tried_nodes[-1] == able
+    assert cluster.deployment().status is not DeploymentStatus.FAILED
+
+
 def test_update_is_rolled_back_when_its_new_task_is_rejected() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
