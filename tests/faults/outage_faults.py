@@ -168,12 +168,12 @@ def image(stage: Stage) -> Iterator[None]:
     """Remove the victim's containers and images, as `docker system prune --all` might."""
     address = stage.hosts.engine(stage.victim.number)
     with connect(address) as client:
-        tags = client.inspect_image(SERVER)["RepoTags"]
+        tags = client.inspect_image(SERVER)["RepoTags"]  # type: ignore[no-untyped-call]
         for tag in tags:
             client.remove_image(tag, force=True)
         for container in stage.containers(stage.victim, all=True):
             client.remove_container(container, force=True)
-        client.prune_images()
+        client.prune_images()  # type: ignore[no-untyped-call]
     yield
     add_server(address)
     with connect(address) as client:

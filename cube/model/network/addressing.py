@@ -11,7 +11,6 @@ from __future__ import annotations
 import enum
 import functools
 import ipaddress
-import socket
 import zlib
 
 import msgspec
@@ -135,7 +134,7 @@ def task_address(range_: str, node_number: int, task_number: int) -> str:
 
 def node_number_of(range_: str, address: str) -> int:
     """Return the number of the node whose subnet contains an IPv4 address, or 0 if there is none."""
-    number = (int.from_bytes(socket.inet_aton(address)) - _base_address(range_)) >> 8
+    number = (int.from_bytes(bytes(map(int, address.split(".")))) - _base_address(range_)) >> 8
     return number if 0 < number <= NODE_NUMBER_MAX else 0
 
 

@@ -226,13 +226,16 @@ def test_rejected_service_task_fails_the_rollout_and_is_retried_with_backoff() -
 
 
 @pytest.mark.parametrize("reason", sorted(NODE_ERRORS - TRANSIENT))
-@pytest.mark.parametrize("able", "abcde")
-def test_rollout_does_not_fail_before_the_only_able_node_is_tried(able: str, reason: str) -> None:
+def test_rollout_fails_only_once_every_node_has_rejected_its_task(reason: str) -> None:
     cluster = Cluster(*"abcde")
     cluster.submit(web(1))
-    tried_nodes = simulate(cluster, "web", dict.fromkeys(set("abcde") - {able}, reason), 5_000)
-    assert tried_nodes[-1] == able
-    assert cluster.deployment().status is not DeploymentStatus.FAILED
+    for _ in range(5):
+        cluster.plan()
+        assert cluster.deployment().status is DeploymentStatus.RUNNING
+        [task] = [task for task in cluster.state.tasks.values() if task.state == "scheduled"]
+        cluster.report(task.id, "rejected", reason=reason, released=True)
+    cluster.plan()
+    assert cluster.deployment().status is DeploymentStatus.FAILED
 
 
 def test_update_is_rolled_back_when_its_new_task_is_rejected() -> None:
