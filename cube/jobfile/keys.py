@@ -255,8 +255,8 @@ GROUP = Section(
         field="time_limit_ms",
         type=Duration(),
         applies=lambda group: group.time_limit_ms,
-        help="For batch jobs, cron jobs and `one_shot` groups: the longest time that a task may "
-        "take, including its image pull and restarts. It is then stopped, fails, and is not retried.",
+        help="The longest time that a task may take, including its image pull and restarts. It is "
+        "then stopped, fails, and is not retried. Groups of batch and cron jobs count as `one_shot`.",
         example='"1h"',
         default_note="no limit",
         needs="one_shot = true",

@@ -94,6 +94,12 @@ FEATURES = {
     "the network between tasks": (
         "tests/faults/test_network_between_tasks.py::test_unpublished_port_in_the_task_network_is_forwarded_through_every_host"
     ),
+    "resetting connections": (
+        "tests/network/test_dead_hosts.py::test_silent_clients_of_a_dead_host_are_reset_whichever_address_they_used"
+    ),
+    "the forecast and alarms": (
+        "tests/simulation/test_simulation.py::test_simulated_outages_are_forecast_and_reported"
+    ),
     "sites and certificates": "tests/faults/test_certified_sites.py",
     "upgrades": (
         "tests/e2e/test_rolling_upgrade.py::test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks"
