@@ -167,10 +167,20 @@ class Team(DatabaseOwner):
             await self.observer.watch(FIT_S, lambda: not self.missing())
             is_ordinary &= not (without_image or self.missing())
             if self.missing():
-                del self.jobs[name]
-                await self.ask("DELETE", f"/v1/jobs/{name}")
+                await self._remove(name)
                 await self.observer.watch(RECOVERY_S, lambda: not self.missing())
         return is_ordinary
+
+    async def remove_displaced(self) -> None:
+        """Remove the large jobs that are down, because one of a higher priority may have their room."""
+        for name, key in (one.split(".") for one in self.missing()):
+            if name in self.jobs and "resources" in self.jobs[name]["groups"][key]:
+                self.cluster.counts["job: displaced for good"] += 1
+                await self._remove(name)
+
+    async def _remove(self, name: str) -> None:
+        del self.jobs[name]
+        await self.ask("DELETE", f"/v1/jobs/{name}")
 
     async def _run(self, job: Tree) -> None:
         self.cluster.note(f"run {json.dumps(job)}")
@@ -315,6 +325,8 @@ async def _recover(team: Team) -> None:
         left = team.missing() or sorted(observer.seen.unresolved()) or await observer.read_status()
         if not left:
             return
+        if time.now_s > until_s - RECOVERY_S / 2 and team.cluster.watch.state.settings.preemption:
+            await team.remove_displaced()
         if time.now_s > until_s:
             team.cluster.fail(f"no recovery or no all-clear: {left}")
         await observer.watch(5.0)
