@@ -27,7 +27,10 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """The room that a set's tasks need on the node `target`. It `is_due` once the set's host is gone."""
+    """The room that a set's tasks need on the node `target`.
+
+    It `is_due` once the set's host or that host's engine is gone.
+    """
 
     volume_set: VolumeSet
     target: NodeId
@@ -77,7 +80,11 @@ def with_siblings(state: ClusterState, volume_set: VolumeSet, *, is_kept: bool) 
         if claim.volume_set.node_id != volume_set.node_id:
             continue
         if claim.volume_set.names != volume_set.names:
-            reserved = reserved.set(claim.target, reserved.get(claim.target, NOTHING) + claim.need)
+            total = reserved.get(claim.target, NOTHING) + claim.need
+            target = state.nodes.get(claim.target)
+            # A set that does not fit will not fail over, and so takes nothing from the others.
+            if target is not None and total.fits_in(target.facts.capacity):
+                reserved = reserved.set(claim.target, total)
         elif is_kept:
             break
     return msgspec.structs.replace(state, reserved=reserved)
@@ -100,7 +107,8 @@ def _claims(
 
 def _waiting(state: ClusterState) -> Iterator[Claim]:
     for claim in _claims(state.storage.standbys, state.volumes, state.jobs):
-        if not is_gone(state, claim.volume_set.node_id):
+        home = claim.volume_set.node_id
+        if not (is_gone(state, home) or state.nodes[home].engine_down_at_ms):
             yield claim
         elif copy := usable_copy(state, claim.volume_set):
             yield Claim(claim.volume_set, copy.node_id, claim.need, is_due=True)

@@ -8,11 +8,12 @@ from cube.manager.forecast import forecast
 from cube.model import commands as c
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.job import Affinity, JobSpec, Placement, VolumeOptions
+from cube.model.launch import DriverInfo
 from cube.model.resources import Resources
 from cube.scheduler.standbys import next_change
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.standbys import standby_warnings
-from tests.support.builders import group, job
+from tests.support.builders import facts, group, job
 from tests.support.failovers import AUTOMATIC, MANUAL, StandbyCluster, database
 from tests.support.volume_operations import volumes
 
@@ -85,6 +86,30 @@ def test_older_job_from_the_dead_home_leaves_the_room_to_the_failover() -> None:
     cluster.settle()
     assert (cluster.where("db"), cluster.where("rival")) == ({0: "b"}, {})
     assert [one.outcome for one in foreseen.jobs] == ["comes_back", "stays_up", "stays_down"]
+
+
+def test_room_becomes_firm_when_the_home_loses_its_engine() -> None:
+    cluster = with_standby(closed="d")
+    cluster.running(rival(), "c")
+    drivers = {"docker": DriverInfo("docker", False, "socket not found")}
+    cluster.do(c.RegisterNode(facts("a", drivers=drivers)))
+    cluster.do(c.SetEligibility(cluster.node("a"), eligible=False))
+    cluster.down("c")
+    cluster.settle()
+    assert cluster.where("rival") == {}
+
+
+def test_small_standby_is_not_reported_because_a_large_one_has_lost_its_room() -> None:
+    cluster = with_standby(MANUAL, closed="cd")
+    cluster.running(
+        job("small", {"g": group(mounts=volumes("more"))}, volumes={"more": MANUAL}), "a"
+    )
+    change = next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed")
+    assert change is not None
+    cluster.do(change)
+    cluster.running(rival(), "b")
+    warnings = standby_warnings(cluster.state, cluster.now_ms)
+    assert len([text for text in warnings if "cannot fail over to b" in text]) == 1
 
 
 def test_standbys_of_one_home_do_not_share_a_node_that_cannot_run_both() -> None:
