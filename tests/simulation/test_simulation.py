@@ -31,6 +31,8 @@ FAILED_BEFORE = (
     "--failover --seed 4",
     # a standby's node whose clock was ahead dated its copy too late
     "--failover --seed 14",
+    # a small standby was reported as unusable, because a large one beside it had lost its room
+    "--outages --seed 155",
 )
 
 
@@ -78,7 +80,7 @@ def test_simulated_failovers_lose_only_the_announced_writes(seed: int) -> None:
 
 
 def test_simulated_outages_are_forecast_and_reported() -> None:
-    code, summary, report = simulate("--outages", "--first", 5, "--seeds", 3)
+    code, summary, report = simulate("--outages", "--seeds", 3)
     assert code == 0, report
     assert summary["happened"]["checked: long outages"] > 0
     assert summary["happened"]["checked: comes_back"] > 0
