@@ -52,6 +52,8 @@ def make(rng: random.Random, number: int, hosts: Sequence[str]) -> tuple[Tree, s
                 group["docker"] = {"pull": "never"}
                 group["placement"] = {"affinities": [{**some_hosts, "weight": 100}]}
             job["volumes"] = {f"{name}-data": _volume_options(rng, kind)}
+        case _:
+            pass
     if rng.random() < 0.3:
         group["checks"] = [{"type": "tcp"}]
     if kind != "system" and rng.random() < 0.25:
