@@ -122,6 +122,6 @@ def test_simulator_detects_every_bug_injected_into_failovers(name: str) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_OUTAGES])
 def test_simulator_detects_every_bug_injected_into_forecasts_and_alarms(name: str) -> None:
-    code, summary, _ = simulate("--outages", "--planted", name, "--seeds", 3 * SEEDS_MAX)
+    code, summary, _ = simulate("--outages", "--planted", name, "--seeds", 10 * SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]
