@@ -58,7 +58,7 @@ Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
-_NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum"
+_NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum, and no volume can fail over"
 
 
 def findings(
@@ -108,11 +108,13 @@ def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding
     found = [one for one in found if not one.is_expected or one.code is FindingCode.WARNING]
     if lost_quorum is None:
         return list(found)
+    absences = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT)
     return [
         lost_quorum,
         *(
-            replace(one, detail=_NO_REPLACEMENTS) if one.code is FindingCode.NODE_DOWN else one
+            replace(one, detail=_NO_REPLACEMENTS) if one.code in absences else one
             for one in found
+            if one.code is not FindingCode.FAILOVER_POSSIBLE
         ),
     ]
 
@@ -340,6 +342,8 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
 
 def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     for one in watched_sets(state, now_ms):
+        if not one.is_used:
+            continue
         if outlook := describe_outlook(state, one, now_ms):
             begun = running_failover(state, one)
             name = "" if begun is None else begun.id

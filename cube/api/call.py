@@ -301,6 +301,11 @@ class Call:
     def state(self, state: ClusterState) -> None:
         self._state, self._view = state, None
 
+    @property
+    def whole_state(self) -> ClusterState:
+        """Return the state that `state` is a part of. Nothing in it may be shown unchecked."""
+        return self._state
+
     def may_read_blob(self, digest: str) -> bool:
         """Return True if the caller may read the blob.
 

@@ -128,7 +128,13 @@ def whole_second(at_ms: int) -> str | None:
 
 
 def standby_view(
-    state: ClusterState, watched: WatchedSet, now_ms: int, *, is_automatic: bool, keeps_quorum: bool
+    state: ClusterState,
+    watched: WatchedSet,
+    now_ms: int,
+    *,
+    is_automatic: bool,
+    keeps_quorum: bool,
+    has_quorum: bool,
 ) -> StandbyView:
     standby, copy, options = watched.standby, watched.copy, watched.options
     return StandbyView(
@@ -145,7 +151,7 @@ def standby_view(
         max_loss=options.max_loss_ms / 1000,
         failover_after=options.failover_after_ms / 1000,
         problem=standby_problem(state, watched, now_ms),
-        outlook=describe_outlook(state, watched, now_ms),
+        outlook=describe_outlook(state, watched, now_ms, has_quorum=has_quorum),
     )
 
 

@@ -44,6 +44,7 @@ _FIXES: dict[str, str] = {
     Obstacle.MEMORY: _ROOM,
     Obstacle.DISK: _ROOM,
     Obstacle.HELD: _ROOM,
+    Obstacle.KEPT: _ROOM,
     Obstacle.PORT: "add a node, or choose another host port in {ports}",
     Obstacle.CONSTRAINT: "make a second node match (cube node label), or relax {constraints}",
     Obstacle.MAX_PER_NODE: "add a node, or raise {max_per_node}",

@@ -349,5 +349,7 @@ def summary(code: Obstacle, count: int, total: int) -> str:
             return f"volume or directory in use on {nodes}"
         case Obstacle.HELD:
             return f"{nodes} {are} reserved for another job"
+        case Obstacle.KEPT:
+            return f"room is kept for a failover on {nodes}"
         case _:
             assert_never(code)

@@ -234,13 +234,13 @@ def describe_location(state: ClusterState, volumes: Sequence[Volume]) -> str:
     node = state.nodes.get(volumes[0].node_id)
     names = ", ".join(volume.name for volume in volumes)
     subject = f"its volume {names} is" if len(volumes) == 1 else f"its volumes {names} are"
-    problem = "" if node is None else _unavailable_reason(node)
+    problem = "" if node is None else unavailable_reason(node)
     return f"{subject} on {state.name_of_node(volumes[0].node_id)}" + (
         f", which {problem}" if problem else ""
     )
 
 
-def _unavailable_reason(node: Node) -> str:
+def unavailable_reason(node: Node) -> str:
     """Return the reason why the node is not accepting tasks, or "" if it is accepting them."""
     if node.status is NodeStatus.LEFT:
         return "has left"

@@ -169,7 +169,12 @@ async def standby_views(
 
     return [
         standby_view(
-            state, one, now_ms, is_automatic=is_automatic(one), keeps_quorum=keeps_quorum(one)
+            state,
+            one,
+            now_ms,
+            is_automatic=is_automatic(one),
+            keeps_quorum=keeps_quorum(one),
+            has_quorum=call.api.cluster.log_status().quorum,
         )
         for one in watched
     ]

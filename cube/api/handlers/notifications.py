@@ -10,11 +10,13 @@ from cube.api import attention, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
+from cube.api.explanations import with_hidden_obstacles
 from cube.api.lookup import find_job
 from cube.api.render import rfc3339
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.explain import Explanation
 from cube.model.errors import Unavailable
 from cube.model.findings import Finding, describe
 from cube.model.notifications import (
@@ -74,8 +76,12 @@ async def problems(call: Call) -> list[Finding]:
     # Warnings could reveal other applications' jobs and sites.
     warnings = {} if call.identity.app else cluster.warnings_by_topic()
     lost = lost_quorum(state, cluster.node_id(), cluster.log_status(), cluster.members(), now_ms)
-    # The scheduler's explanations say what a leader is about to do.
-    explain: attention.Explain = cluster.explain if lost is None else lambda _state, _job: []
+
+    def explain(seen: ClusterState, job: str) -> list[Explanation]:
+        if lost is not None:  # the scheduler's explanations say what a leader is about to do
+            return []
+        return with_hidden_obstacles(call, job, cluster.explain(seen, job))
+
     # The shared cache of slots belongs to the event loop.
     found = await call.in_thread(
         lambda: attention.findings(state, now_ms, warnings, SlotsOfJobs(), explain)

@@ -26,6 +26,7 @@ class Obstacle(enum.StrEnum):
     PORT = "port"
     PORT_RANGE = "port_range"
     HELD = "held"
+    KEPT = "kept"  # the free room is kept for a failover
     IN_USE = "in_use"  # a stopping task still uses a volume or directory
 
 

@@ -42,6 +42,7 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     status: StandbyStatus
     home: str
     is_home_gone: bool  # see is_stranded
+    is_used: bool  # False once its jobs have been removed
 
     @property
     def is_troubled(self) -> bool:
@@ -80,6 +81,7 @@ def watched_set(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Watc
         status=_status(state, standby, copy, options, now_ms, is_used=is_used),
         home=node_name(state, node_id, name),
         is_home_gone=is_stranded(state, volume_set),
+        is_used=is_used,
     )
 
 

@@ -48,7 +48,8 @@ def lost_quorum(
     )
     parts = [
         status.fault and f"{own_name} cannot write its log: {status.fault}",
-        silent and f"not responding: {listed(sorted(silent), NAMED_MAX)}; start their agents again",
+        silent and f"not responding: {listed(sorted(silent), NAMED_MAX)}",
+        silent and f"start their agents again, or check the network of {own_name}",
         leased and f"tasks of {listed(leased, NAMED_MAX)} stop when their leases end",
         f"{'other' if leased else 'running'} tasks keep running, but nothing can be changed or replaced",
         f"what {own_name} shows about other nodes may be out of date",

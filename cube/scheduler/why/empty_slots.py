@@ -23,13 +23,15 @@ from cube.scheduler import filters
 from cube.scheduler.advice import advice, start_failure_advice
 from cube.scheduler.handover import Writer, Writers
 from cube.scheduler.liveness import brake_warning, braked
-from cube.scheduler.locality import describe_location, local_volumes
+from cube.scheduler.locality import describe_location, local_volumes, unavailable_reason
 from cube.scheduler.placement.preempt import Reservation, reservations
 from cube.scheduler.restart import stays_ended
 from cube.scheduler.standby_room import Room
 from cube.scheduler.why.group import LAST, GroupView, failure_text, task_count
 from cube.scheduler.why.volumes import restore_hints
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
+
+KEPT_ROOM = "its free room is kept for the failover of a volume with max_loss"
 
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
@@ -64,7 +66,8 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         are = "is" if len(slots) == 1 else "are"
         summary = f"{count} {are} waiting: {ends[0]}{after}"
         return view.make(slots, ExplanationKind.WAITING, summary, reasons=reasons, nodes=explained)
-    cause = "; ".join([*homes, tally(explained)])
+    is_said = homes and all(unavailable_reason(view.state.nodes[one.node_id]) for one in explained)
+    cause = "; ".join(homes if is_said else [*homes, tally(explained)])
     summary = f"{count} cannot be placed: {cause}{after}"
     # cube.manager.suggestions finds further remedies by simulating changes.
     hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
@@ -128,8 +131,7 @@ def _kept(
     need, free = request.spec.resources, view.state.free(node)
     if room is None or not need.fits_in(free) or need.fits_in(free - room):
         return []
-    message = "its free room is kept for the failover of a volume with max_loss (cube volume ls)"
-    return [Reason(Obstacle.HELD, message)]
+    return [Reason(Obstacle.KEPT, KEPT_ROOM)]
 
 
 def _preempted_tasks(view: GroupView) -> list[str]:
@@ -177,13 +179,15 @@ def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
 def tally(explained: Sequence[NodeExplanation]) -> str:
     """Summarise the obstacles across nodes.
 
-    Example: `not enough memory on 2 of 3 nodes; 1 of 3 nodes is not ready`.
+    Example: `not enough memory on 2 of 3 nodes; 1 of 3 nodes is not ready`. A node that is not
+    ready is counted only as such.
     """
     if not explained:
         return "there are no nodes"
     counted: dict[str, int] = {}
     for entry in explained:
-        for code in dict.fromkeys(reason.code for reason in entry.reasons):
+        codes = {reason.code for reason in entry.reasons}
+        for code in {Obstacle.NOT_READY.value} & codes or codes:
             counted[code] = counted.get(code, 0) + 1
     most_first = sorted(counted.items(), key=lambda item: (-item[1], item[0]))
     total = len(explained)

@@ -37,7 +37,9 @@ _BLOCKERS = {
 }
 
 
-def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
+def describe_outlook(
+    state: ClusterState, watched: WatchedSet, now_ms: int, *, has_quorum: bool = True
+) -> str:
     """Say how good the copy is, and whether Cube will fail over by itself.
 
     Return "" unless the set's node is gone and there is a copy.
@@ -53,7 +55,9 @@ def describe_outlook(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     if failure := _last_failure(state, watched):
         parts.append(f"the last failover failed, because {failure}")
     operation = running_failover(state, watched)
-    if operation is None:
+    if not has_quorum:
+        parts.append("nothing can fail over without a quorum")
+    elif operation is None:
         parts.append(_describe_automatic(state, watched, now_ms))
     elif operation.step is OperationStep.COPYING:
         parts.append(f"a failover has begun, and waits until the tasks on {home} have stopped")
@@ -147,6 +151,8 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return a bounded number of warnings about failovers and standbys, most urgent first."""
     waiting, troubled = [], []
     for one in watched_sets(state, now_ms):
+        if not one.is_used:
+            continue
         names = one.volume_set.named_volumes
         if outlook := describe_outlook(state, one, now_ms):
             waiting.append((one, outlook))

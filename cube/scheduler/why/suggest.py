@@ -397,7 +397,8 @@ class _Search:
             spec = job.spec.groups.get(group)
             if spec is None or job.deleted or job.spec.type is not JobType.SERVICE:
                 continue
-            if spec.everywhere or spec.autoscale:
+            is_protected = spec.mounts and any(one.max_loss_ms for one in job.spec.volumes.values())
+            if spec.everywhere or spec.autoscale or is_protected:
                 continue
             fewer = self._slots_to_remove(job, group, crowded)
             if fewer:

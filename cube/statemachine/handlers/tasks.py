@@ -260,6 +260,11 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     if moved and task.state is TaskState.LOST:
         if item.state not in ENDED:
             _revive(draft, task.node_id)
+        elif _ends_unstarted(task, item):
+            reason, message = (
+                task.desired_reason,
+                f"interrupted; {task.message}"[:MESSAGE_CHARS_MAX],
+            )
         elif task.desired is not Desired.RUN and reason in ("", task.reason):
             # The node is only echoing the "lost" reason that it read from the state.
             reason = task.desired_reason
@@ -295,6 +300,13 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     if after.image_digest != task.image_digest:
         images.record(draft, after)
     return True
+
+
+def _ends_unstarted(task: Task, item: c.TaskReport) -> bool:
+    """Return True if the last report of a task that was given up still describes a failed start."""
+    is_stopped = task.desired is not Desired.RUN and item.state is TaskState.COMPLETED
+    is_stale = item.reason != task.desired_reason and item.exit_code != 0
+    return task.is_given_up and is_stopped and is_stale
 
 
 def _health(draft: Draft, task: Task, item: c.TaskReport) -> Health:

@@ -20,6 +20,7 @@ from cube.api.bodies import (
 )
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem
+from cube.api.explanations import with_hidden_obstacles, without_promises
 from cube.api.handlers import images
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
@@ -359,6 +360,9 @@ async def explain_job(call: Call) -> Reply[WhyView]:
     job = find_job(call.state, call.path("job"))
     async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.why(call.state, job.name)
+        found = await asyncio.to_thread(with_hidden_obstacles, call, job.name, found)
+    if not call.api.cluster.log_status().quorum:
+        found = without_promises(found)
     explanations = tuple(render.explanation_view(explanation) for explanation in found)
     status = (await call.slots_of(job)).status.value
     return call.json(

@@ -76,10 +76,15 @@ async def start_one_off(call: Call) -> Reply[TaskView]:
 
 
 def _time_limit_ms(given: Duration | None) -> int:
+    if given is None:
+        return 0
     try:
-        return 0 if given is None else parse_duration_ms(given)
+        limit_ms = parse_duration_ms(given)
     except ValueError as error:
         raise invalid("time_limit", str(error)) from None
+    if not limit_ms:
+        raise invalid("time_limit", "must be more than 0; leave it out to use the group's limit")
+    return limit_ms
 
 
 def _check(body: OneOffBody, group: GroupSpec, count: int) -> None:

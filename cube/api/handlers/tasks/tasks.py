@@ -17,6 +17,7 @@ from cube.api import forwarding, query, render_tasks
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.explanations import with_hidden_obstacles
 from cube.api.handlers.tasks.checks import check_views
 from cube.api.lookup import find_node, find_task
 from cube.api.slots import Place, Unplaced, place_of
@@ -97,6 +98,7 @@ async def list_tasks(call: Call) -> Reply[Page[TaskView]]:
         and any(isinstance(row, Unplaced) for _, row in page)
     ):
         explanations = call.api.cluster.explain(state, wanted.job)
+        explanations = with_hidden_obstacles(call, wanted.job, explanations)
     items = tuple(
         render_tasks.unplaced_view(row, explanations)
         if isinstance(row, Unplaced)
@@ -157,7 +159,8 @@ async def show_task(call: Call) -> Reply[TaskView]:
     """
     state, row = call.state, find_task(call.state, call.api.slots, call.path("task"))
     if isinstance(row, Unplaced):
-        view = render_tasks.unplaced_view(row, call.api.cluster.explain(state, row.job.name))
+        found = call.api.cluster.explain(state, row.job.name)
+        view = render_tasks.unplaced_view(row, with_hidden_obstacles(call, row.job.name, found))
     else:
         node, range_ = state.nodes.get(row.node_id), state.settings.network.range
         view = render_tasks.task_view(row, node, state.group_of(row), range_)
