@@ -14,7 +14,7 @@ from cube.agent.volume_backups import NodeBackups
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
-from cube.model.errors import VolumeFailed
+from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.views.volumes import ComposeVolume
@@ -135,9 +135,9 @@ class NodeVolumes:
         engine = self.toolbox.engine
         from cube.volumes.adapters.image_copies import fingerprint, save
 
-        if unless and unless == await fingerprint(engine, image):
-            return None
-        return save(engine, image)
+        if not (here := await fingerprint(engine, image)):
+            raise DriverFailed("image_missing", f"this node has no image {image}", transient=False)
+        return None if here == unless else save(engine, image)
 
     async def _copy_image(self, address: str, task_id: str, image: str) -> None:
         from cube.volumes.adapters.image_copies import ImageCopier

@@ -396,6 +396,7 @@ _PEERS = (
     _route("GET", "/v1/internal/blobs/{digest}", _NODE, _PEER, internal_images.send, "first"),
     _route(
         "GET", "/v1/internal/tasks/{task}/image", _NODE, _PEER, internal_images.send_task_image, "have",
+        "compare",
     ),
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),

@@ -20,8 +20,9 @@ from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
 from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
-from cube.model.lifecycle import Health
+from cube.model.lifecycle import Health, TaskState
 from cube.model.storage.standbys import Failover
+from cube.model.task import Task
 from cube.model.views.forecast import (
     COMES_BACK,
     OUTCOMES,
@@ -124,10 +125,12 @@ def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastVi
     tasks = real.tasks_of_job(job.id)
     serving = {task.group for task in before.serving_tasks(job.id)}
     # Simulated tasks always start, so the real state must tell which groups keep failing.
+    # Without a quorum, the simulated replacements would not even be made.
+    is_stuck = not before.surroundings.keeps_quorum("")
     failing = {
         task.group
         for task in {(task.group, task.slot): task for task in tasks}.values()
-        if task.state in FAILED_STATES or task.attempt > 1 or task.health is Health.UNHEALTHY
+        if is_stuck or _is_failing(task)
     } - {task.group for task in tasks if task.live and task.serving}
     groups = []
     for name, group in sorted(job.spec.groups.items()):
@@ -138,8 +141,15 @@ def _job_before(real: ClusterState, before: HostLoss, job: Job) -> JobForecastVi
         if job.cron is not None or name in serving - failing:
             groups.append(GroupForecastView(group=name, outcome=STAYS_UP))
         else:
-            groups.append(causes.already_down(job, name).view(name))
+            groups.append(causes.already_down(job, name))
     return _job_view(job, groups) if groups else None
+
+
+def _is_failing(task: Task) -> bool:
+    """Return True if the task or its predecessor has failed, or something holds up its start."""
+    is_held_up = task.state in (TaskState.PREPARING, TaskState.STARTING) and bool(task.reason)
+    has_failed = task.state in FAILED_STATES or task.attempt > 1 or task.reschedules > 0
+    return is_held_up or has_failed or task.health is Health.UNHEALTHY
 
 
 def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastView:

@@ -19,14 +19,14 @@ from cube.model.units import format_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, GroupForecastView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, set_or_alone
+from cube.model.volume_sets import VolumeSet, set_or_alone, standby_limit
 from cube.scheduler import filters
 from cube.scheduler.failovers import Blocker, failover_outlook
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import move_obstacles
 from cube.scheduler.why.empty_slots import tally
 from cube.scheduler.why.explain import explain_job
-from cube.scheduler.why.standbys import reopening_commands
+from cube.scheduler.why.standbys import describe_other_image, reopening_commands
 
 # The keys of job files that fixes mention, with their names in compose files.
 _COMPOSE_KEYS = {
@@ -81,8 +81,9 @@ def _set_options(job: Job, volume: str, **options: str) -> str:
     return f"set {pairs} in [volumes.{volume}]"
 
 
-def already_down(job: Job, name: str) -> Cause:
-    return Cause("it is down already", f"cube why {job.name}")
+def already_down(job: Job, name: str) -> GroupForecastView:
+    view = Cause("it is down already", f"cube why {job.name}").view(name)
+    return msgspec.structs.replace(view, is_down_already=True)
 
 
 def replica_fix(job: Job, name: str) -> str:
@@ -218,7 +219,7 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             fix = _set_options(job, volume.name, max_loss="5m")
             return Cause(f"{subject} fails over only with cube volume failover {reference}", fix)
         case Blocker.NO_COPY if state.storage.standby_of(volume.node_id, volume.name) is None:
-            return Cause(f"{subject} has no standby yet", "add a node or make room, if this lasts")
+            return _of_no_standby(after, job, name, subject, found)
         case Blocker.NO_COPY:
             return Cause(f"the standby of {subject} has no copy yet", "see cube volume ls")
         case Blocker.TOO_OLD | Blocker.SHUT_DOWN:
@@ -232,9 +233,35 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             return Cause(reason, f"cube restart {job.name}")
         case Blocker.TARGET_UNFIT if copy is not None:
             target = state.nodes[copy.node_id]
-            code = Obstacle(move_obstacles(state, found, target, after.now_ms)[0].code)
-            why = filters.summary(code, 1, 1).replace("1 of 1 nodes", target.name)
-            reason = f"{subject} cannot fail over to {target.name}: {why}"
-            return Cause(reason, _fix_for(after, job, name, code, target.name))
+            code = move_obstacles(state, found, target, after.now_ms)[0].code
+            lead = f"{subject} cannot fail over to {target.name}"
+            return _of_obstacle(after, job, name, lead, code, target.name)
+        case Blocker.IMAGE_DIFFERS if standby := state.storage.standby_of(
+            volume.node_id, volume.name
+        ):
+            return Cause(*describe_other_image(state, standby))
         case _:
             return Cause(f"{subject} does not fail over", f"cube volume history {reference}")
+
+
+def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: VolumeSet) -> Cause:
+    state, lead = after.state, f"{subject} has no standby"
+    if limit := standby_limit(state, found):
+        return Cause(f"{lead}: {limit}, which is the limit", 'set standby = "off" for some volumes')
+    home = state.nodes[found.node_id].facts.advertise
+    obstacles = {
+        node.name: move_obstacles(state, found, node, after.now_ms)
+        for node in state.nodes.values()
+        if node.facts.advertise != home
+    }
+    if not obstacles:
+        return Cause(f"{lead}: there is no other host", "add a node on another host")
+    best = min(sorted(obstacles), key=lambda node: len(obstacles[node]))
+    if not obstacles[best]:
+        return Cause(f"{lead} yet", "see cube volume ls, if this lasts")
+    return _of_obstacle(after, job, name, lead, obstacles[best][0].code, best)
+
+
+def _of_obstacle(after: HostLoss, job: Job, name: str, lead: str, code: str, node: str) -> Cause:
+    why = filters.summary(Obstacle(code), 1, 1).replace("1 of 1 nodes", node)
+    return Cause(f"{lead}: {why}", _fix_for(after, job, name, code, node))

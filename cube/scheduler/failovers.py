@@ -57,6 +57,7 @@ class Blocker(enum.StrEnum):
     SHUT_DOWN = "shut_down"  # the host shut down in order, but could not send a last copy
     GAVE_UP = "gave_up"  # a failover was cancelled, needed consent, or failed too often
     TARGET_UNFIT = "target_unfit"  # why the copy's node cannot run the tasks
+    IMAGE_DIFFERS = "image_differs"  # the name of an image that is another on the copy's node
     NODE_UP = "node_up"  # nothing else is in the way, but the set's node is not down
     REFUSED = "refused"  # the state machine's reason, such as a restore in progress
 
@@ -112,6 +113,8 @@ def failover_outlook(
         return Outlook(Blocker.GAVE_UP)
     if reasons := move_obstacles(state, volume_set, state.nodes[copy.node_id], now_ms):
         return Outlook(Blocker.TARGET_UNFIT, reasons[0].message)
+    if standby.image_differs and standby.target == copy.node_id:
+        return Outlook(Blocker.IMAGE_DIFFERS, standby.missing_image)
     if not is_down:
         return Outlook(Blocker.NODE_UP)
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):

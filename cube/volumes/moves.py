@@ -32,8 +32,9 @@ from cube.volumes.operation_loop import RunningOperation, StepProposer
 PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
 HOLD_CHECK_INTERVAL_S = 1.0
 
-# A function that makes a task's image available on this node. It raises DriverFailed.
-PullImage = Callable[[ClusterState, Task], Awaitable[None]]
+# A function that makes a task's image available on this node, and may return its digest. It
+# raises DriverFailed.
+PullImage = Callable[[ClusterState, Task], Awaitable[str | None]]
 
 _log = logging.getLogger(__name__)
 

@@ -9,10 +9,13 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
 from cube.model.images.references import canonical, digest_in
 from cube.model.task import Task
+from cube.model.volume_sets import set_or_alone, tasks_of_set
 from cube.volumes.moves import PullImage
 
 # A function of a node's address, a task's id and its image. It raises DriverFailed.
 CopyImage = Callable[[str, str, str], Awaitable[None]]
+
+IMAGE_DIFFERS = "image_differs"  # the code for a user's image that only has the same name
 
 _log = logging.getLogger(__name__)
 
@@ -21,7 +24,7 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
     """Pull the task's image, or copy it from the task's node if that is the only way.
 
     The task must have started, so that its digest is known if it has one. Raise DriverFailed
-    if it could not start on this node.
+    if it could not start on this node, or only with another image.
     """
     group, home = state.group_of(task), state.nodes.get(task.node_id)
 
@@ -31,6 +34,11 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
             try:
                 await copy(home.facts.http_address, task.id, canonical(group.image))
             except DriverFailed as error:
+                if error.code == IMAGE_DIFFERS:
+                    raise
+                # A home that does not answer neither shows a difference nor disproves one.
+                if _is_known_to_differ(state, task, group.image):
+                    raise DriverFailed(IMAGE_DIFFERS, error.message, transient=True) from None
                 _log.info("standby_image_not_copied task=%s cause=%r", task.name, str(error))
 
     # The image was built or loaded on the home. A registry's image of that name would be another.
@@ -38,9 +46,21 @@ async def fetch_image(pull: PullImage, copy: CopyImage, state: ClusterState, tas
     if is_local:
         await copy_from_home()
     try:
-        await pull(state, task)
+        digest = await pull(state, task)
     except DriverFailed:
         if is_local:
             raise
         await copy_from_home()
         await pull(state, task)
+    else:
+        if not is_local and digest != state.digest_for(task):
+            await copy_from_home()  # no registry has the digest, so the task would run by its tag
+
+
+def _is_known_to_differ(state: ClusterState, task: Task, image: str) -> bool:
+    return any(
+        one.image_differs
+        and one.missing_image == image
+        and task in tasks_of_set(state, set_or_alone(state, one.source, one.names[0]))
+        for one in state.storage.standbys
+    )

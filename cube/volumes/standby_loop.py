@@ -35,6 +35,7 @@ from cube.ports.volumes import VolumeDisk
 from cube.volumes.core import standby_rounds as rounds
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
+from cube.volumes.standby_images import IMAGE_DIFFERS
 
 POLL_S = 2.0  # how often a waiting standby rereads its options, or retries an empty round
 IMAGE_POLL_S = 5.0
@@ -55,6 +56,7 @@ class _Pace:
     ended_ms: int | None = None  # monotonic
     took_ms: int = 0
     missing_image: str | None = None  # None until this agent has tried to get the images
+    image_differs: bool = False
     # One future for each call of refresh(). It is cancelled if no round can be expected.
     requests: list[asyncio.Future[None]] = field(default_factory=list)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -182,7 +184,7 @@ class StandbyLoop:
                     if transfer is not None:  # its containers would block the volumes' deletion
                         await transfer.close()
                     await asyncio.sleep(POLL_S)
-                elif wait_s > 0 and standby.missing_image == self._missing_image(standby):
+                elif wait_s > 0 and _image_fault(standby) == self._new_image_fault(standby):
                     await within(min(wait_s, POLL_S), pace.wake.wait())
                 elif wait_s <= 0 and standby.round == accepted:
                     accepted = await self._run_round(standby, pace, connect)
@@ -269,7 +271,8 @@ class StandbyLoop:
     async def _record(self, record: RecordStandbyRound) -> int | None:
         """Propose the record. Return its number if it is known to have been accepted."""
         if (standby := self._states.state.storage.standby(record.id)) is not None:
-            record = msgspec.structs.replace(record, missing_image=self._missing_image(standby))
+            image, differs = self._new_image_fault(standby)
+            record = msgspec.structs.replace(record, missing_image=image, image_differs=differs)
         try:
             proposed = await self._propose(record, actor=f"node:{self._node_id}")
         except (Unavailable, OutcomeUnknown) as error:
@@ -278,12 +281,12 @@ class StandbyLoop:
         self._log_epoch_ms = self._states.state.now_ms - self._clock.monotonic_ms()
         return record.round if isinstance(proposed.outcome, Done) else None
 
-    def _missing_image(self, standby: Standby) -> str:
-        """Return the value that Standby.missing_image should have."""
+    def _new_image_fault(self, standby: Standby) -> tuple[str, bool]:
+        """Return the values that Standby.missing_image and Standby.image_differs should have."""
         pace = self._paces.get(standby.id)
         if pace is None or pace.missing_image is None or self._states.state.level < _IMAGE_LEVEL:
-            return standby.missing_image
-        return pace.missing_image
+            return _image_fault(standby)
+        return pace.missing_image, pace.image_differs
 
     async def _watch_copy(self, id_: str, pace: _Pace) -> None:
         """Bring the next round forward if somebody has deleted the good copy."""
@@ -307,7 +310,9 @@ class StandbyLoop:
     async def _keep_images(self, id_: str, pace: _Pace) -> None:
         """Pull the images of the set's tasks, so that a failover does not have to wait for them."""
         due_ms: dict[tuple[str, str, int], int] = {}
-        missing: dict[tuple[str, str, int], str] = {}
+        missing: dict[
+            tuple[str, str, int], tuple[bool, str]
+        ] = {}  # whether it differs, and its name
         while True:
             state = self._states.state
             standby = state.storage.standby(id_)
@@ -327,15 +332,21 @@ class StandbyLoop:
                     _log.info("standby_image_not_pulled task=%s cause=%r", task.name, str(error))
                     due_ms[key] = self._clock.monotonic_ms() + PULL_RETRY_MS
                     # An engine that is down is reported as such, and says nothing about the image.
-                    is_engine = isinstance(error, DriverFailed) and error.code in _ENGINE_ERRORS
-                    if not is_engine and (group := state.group_of(task)) is not None:
-                        missing[key] = group.image[:REFERENCE_CHARS_MAX]
+                    code = error.code if isinstance(error, DriverFailed) else ""
+                    if code not in _ENGINE_ERRORS and (group := state.group_of(task)) is not None:
+                        missing[key] = code == IMAGE_DIFFERS, group.image[:REFERENCE_CHARS_MAX]
                 else:
                     due_ms[key] = self._clock.monotonic_ms() + PULL_AGAIN_MS
                     missing.pop(key, None)
             missing = {key: image for key, image in missing.items() if key in tasks}
-            pace.missing_image = min(missing.values(), default="")
+            # A difference must outlast the home's tasks, because a failover is then at hand.
+            if tasks or standby is None or not standby.image_differs:
+                pace.image_differs, pace.missing_image = max(missing.values(), default=(False, ""))
             await asyncio.sleep(IMAGE_POLL_S)
+
+
+def _image_fault(standby: Standby) -> tuple[str, bool]:
+    return standby.missing_image, standby.image_differs
 
 
 def _answer(requests: list[asyncio.Future[None]], *, is_done: bool) -> None:

@@ -21,18 +21,21 @@ async def prefetch_image(
     values: StoredValues,
     state: ClusterState,
     task: Task,
-) -> None:
-    """Pull the task's image with its job's credentials. Raise DriverFailed on failure."""
+) -> str:
+    """Pull the task's image with its job's credentials, and return its digest, as Driver.prepare does.
+
+    Raise DriverFailed on failure.
+    """
     group, driver = state.group_of(task), drivers.get(task.driver)
     if group is None or driver is None or not group.image:
-        return
+        return ""
     node = LocalNode(state.cluster_id, node_id, state.name_of_node(node_id), task.address)
     launch = build_launch(
         task, group, task.attempt, node, uses=state.uses_of(task), digest=state.digest_for(task)
     )
     if isinstance(launch, LaunchRefused):
-        return
+        return ""
     # Without mounts and a network, prepare() creates nothing but the image.
     docker = DockerOptions(pull=launch.docker.pull)
     launch = msgspec.structs.replace(launch, mounts=(), files=(), network=None, docker=docker)
-    await driver.prepare(values.with_login(with_app_limits(launch, state.apps)))
+    return await driver.prepare(values.with_login(with_app_limits(launch, state.apps)))

@@ -10,6 +10,7 @@ Records are read and written through /proc/PID/root, which is the container's ow
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import json
 import os
@@ -31,7 +32,7 @@ import docker.errors
 from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
 from tests.faults.failovers import seconds
-from tests.faults.networked import TASK_LABEL, Networked, empty_hosts
+from tests.faults.networked import TASK_LABEL, Networked, add_built_image, empty_hosts
 from tests.support.programs import find_program
 
 COMPOSE = find_program("docker-compose")
@@ -427,9 +428,9 @@ def two_sides() -> Iterator[Networked]:
 
         def prepare(host: int) -> None:
             cluster.network.restart_engine(host)
-            with contextlib.closing(docker.APIClient(cluster.network.engine(host))) as client:
-                for tag in range(2):
-                    _build_image(client, tag)
+            for tag in range(2):
+                build = functools.partial(_build_image, tag=tag)
+                add_built_image(cluster.network.engine(host), f"history:{tag}", build)
 
         with ThreadPoolExecutor() as pool:
             list(pool.map(prepare, (*CUBE_HOSTS, COMPOSE_HOST)))

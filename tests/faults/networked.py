@@ -13,7 +13,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -222,8 +222,30 @@ class Clients:
             one.close()
 
 
+_archives: dict[str, bytes] = {}
+_archives_lock = threading.Lock()
+
+
+def add_built_image(engine: str, name: str, build: Callable[[docker.APIClient], None]) -> None:
+    """Build an image on the first engine that needs it, and load that build into any other.
+
+    Two builds differ in their files' times, and a standby's node must have the home's image.
+    """
+    with _archives_lock, contextlib.closing(docker.APIClient(base_url=engine)) as client:
+        if name in _archives:
+            load_log = list(client.load_image(_archives[name]))  # type: ignore[no-untyped-call]
+            assert client.images(name), load_log
+        else:
+            build(client)
+            _archives[name] = b"".join(client.get_image(name))
+
+
 def add_server(engine: str) -> None:
-    """Build the server image, which is busybox plus server.c, on the given engine."""
+    """Give the engine the server image, which is busybox plus server.c."""
+    add_built_image(engine, f"{SERVER}:latest", _build_server)
+
+
+def _build_server(client: docker.APIClient) -> None:
     with tempfile.TemporaryDirectory() as directory:
         program = Path(directory, SERVER)
         source = Path(__file__).with_name("server.c")
@@ -239,10 +261,9 @@ def add_server(engine: str) -> None:
             entry = tarfile.TarInfo("Dockerfile")
             entry.size = len(text)
             tar.addfile(entry, io.BytesIO(text))
-    with contextlib.closing(docker.APIClient(base_url=engine)) as client:
-        packed.seek(0)
-        build_log = list(client.build(fileobj=packed, custom_context=True, tag=SERVER, decode=True))
-        assert client.images(SERVER), build_log
+    packed.seek(0)
+    build_log = list(client.build(fileobj=packed, custom_context=True, tag=SERVER, decode=True))
+    assert client.images(SERVER), build_log
 
 
 @contextlib.contextmanager

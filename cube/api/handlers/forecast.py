@@ -87,10 +87,9 @@ async def show_forecast(call: Call) -> Reply[ForecastView]:
 
 def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) -> ForecastView:
     hosts = [_own_part(state, host) for host in found.hosts] if is_app else found.hosts
-    down = {host.node: names for host in hosts if (names := _down(host))}
     return ForecastView(
-        survives=not down and not found.unchecked,
-        verdict=_verdict(hosts, down, found.unchecked),
+        survives=not any(map(_down, hosts)) and not found.unchecked,
+        verdict=_verdict(hosts, found.unchecked),
         hosts=() if is_brief else tuple(hosts),
         unchecked=found.unchecked,
         index=state.index,
@@ -106,13 +105,27 @@ def _down(host: HostForecastView) -> list[str]:
     return [one.job for one in host.jobs if one.outcome == STAYS_DOWN]
 
 
-def _verdict(
-    hosts: Sequence[HostForecastView], down: dict[str, list[str]], unchecked: Sequence[str]
-) -> str:
+def _jobs_down(host: HostForecastView, *, is_already: bool) -> list[str]:
+    return [
+        job.job
+        for job in host.jobs
+        if job.outcome == STAYS_DOWN
+        if any(
+            one.outcome == STAYS_DOWN and one.is_down_already == is_already for one in job.groups
+        )
+    ]
+
+
+def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str:
     if len(hosts) == 1 and not unchecked:
         return f"nothing survives the loss of {hosts[0].node}, the only host that is up"
     parts = []
-    if down:
+    if hosts and (jobs := _jobs_down(hosts[0], is_already=True)):
+        verb = "is" if len(jobs) == 1 else "are"
+        parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} {verb} down already")
+    if down := {
+        host.node: names for host in hosts if (names := _jobs_down(host, is_already=False))
+    }:
         jobs = sorted({name for names in down.values() for name in names})
         parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} would stay down without {_any_of(down)}")
     if needed := [host.node for host in hosts if not host.keeps_quorum]:
@@ -215,7 +228,7 @@ def _key(cluster: Cluster) -> Hashable:
 
 
 async def _compute(call: Call) -> Forecast:
-    state = call.api.cluster.state()
+    state = call.api.local_view.of(call.api.cluster.state(), call.api.now_ms())
     return await call.api.cluster.forecast(state, await surroundings(call, state))
 
 

@@ -15,7 +15,7 @@ from cube.api.bodies import read_json
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.handlers.internal import check_own
-from cube.api.query import integer
+from cube.api.query import flag, integer
 from cube.api.security.auth import CallerKind
 from cube.api.streams import relay
 from cube.model.ids import TaskId
@@ -82,7 +82,10 @@ async def send(call: Call) -> web.StreamResponse:
 
 
 async def send_task_image(call: Call) -> web.StreamResponse:
-    """Stream a task's image to the node that has the standby of its volumes, unless that has it."""
+    """Stream a task's image to the node that has the standby of its volumes, unless that has it.
+
+    With `compare`, answer 204 instead of sending the image.
+    """
     state, here = call.state, call.api.cluster.node_id()
     task = state.tasks.get(TaskId(call.path("task")))
     group = None if task is None else state.group_of(task)
@@ -98,6 +101,8 @@ async def send_task_image(call: Call) -> web.StreamResponse:
     archive = await call.api.volumes.image_archive(canonical(group.image), have)
     if archive is None:
         return web.Response(status=HTTPStatus.NOT_MODIFIED)
+    if flag(call.query, "compare"):
+        return web.Response(status=HTTPStatus.NO_CONTENT)
     response = web.StreamResponse()
     response.content_type = "application/x-tar"
     return await relay(call, response, archive, follow=False)

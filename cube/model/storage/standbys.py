@@ -57,6 +57,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     - `salvage_id`: the suffix of the spare, if a failover found that the good copy was deleted.
       The spare may be half-written, so it is never started, but it may be the only data left.
     - `missing_image`: an image of the set's tasks that `target` has failed to get.
+    - `image_differs`: whether that is because `target` has another image of that name.
     """
 
     id: str
@@ -72,6 +73,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     failed_failovers: int = 0  # see FAILOVER_ATTEMPTS_MAX
     salvage_id: str = ""
     missing_image: str = ""
+    image_differs: bool = False
 
     @property
     def copy_ids(self) -> tuple[str, str]:
@@ -157,7 +159,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     With neither `copy` nor `failure`, only the number advances. A node sends such a command before
     its first round, so that a delayed command of an earlier agent cannot swap the copies while this
     agent is writing to the spare. A failed round names in `deleted` the volumes whose good copy
-    no longer exists. Every record sets Standby.missing_image.
+    no longer exists. Every record sets Standby.missing_image and Standby.image_differs.
     """
 
     id: str
@@ -167,6 +169,7 @@ class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby
     failure: VolumeFailure | None = None
     deleted: tuple[str, ...] = ()
     missing_image: str = ""
+    image_differs: bool = False
 
 
 class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):

@@ -13,7 +13,8 @@ class GroupForecastView(msgspec.Struct, frozen=True, kw_only=True):
     `outcome` is stays_up if at least one task keeps serving, and otherwise comes_back or stays_down.
     `back_after_ms` estimates the outage of a group that comes back. If its volumes fail over, the
     writes of the last `loses_ms` are lost; that is null if no volume fails over. `reason` explains
-    the outcome, and `fix` says how to improve it.
+    the outcome, and `fix` says how to improve it. A group that `is_down_already` stays down
+    whichever host dies.
     """
 
     group: str
@@ -22,6 +23,7 @@ class GroupForecastView(msgspec.Struct, frozen=True, kw_only=True):
     loses_ms: int | None = None
     reason: str = ""
     fix: str = ""
+    is_down_already: bool = False
 
 
 class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,6 +14,7 @@ from cube.model.diagnostics.volume_standbys import (
 )
 from cube.model.failovers import is_gone, is_last_copy
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration, format_time
 from cube.model.volume_claims import WARNINGS_MAX, volume_reference
 from cube.scheduler.failovers import Blocker, failover_outlook
@@ -32,6 +33,7 @@ _BLOCKERS = {
     Blocker.SHUT_DOWN: "the host was shut down on purpose, and has writes that the copy lacks",
     Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
     Blocker.TARGET_UNFIT: "the standby's node cannot run the tasks: {detail}",
+    Blocker.IMAGE_DIFFERS: "the standby's node would run a different image named {detail}",
     Blocker.NODE_UP: "the node is not down",
     Blocker.REFUSED: "{detail}",
 }
@@ -118,6 +120,9 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
     if standby is None or watched.is_home_gone or not any(slots_in_use(state, volume_set)):
         return ""
     target = state.nodes[standby.target]
+    if standby.image_differs:
+        why, remedy = describe_other_image(state, standby)
+        return f"the volume does not fail over by itself, because {why}; {remedy}"
     if image := standby.missing_image:
         return (
             f"the volume cannot fail over, because {target.name} cannot get the image {image}; "
@@ -131,6 +136,15 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
     return (
         f"the volume cannot fail over to {target.name} ({reasons[0].message}), and no other host "
         f"can take the standby; {remedy}, or add a node"
+    )
+
+
+def describe_other_image(state: ClusterState, standby: Standby) -> tuple[str, str]:
+    """Say that the standby's node has another image than the home, and what to do about it."""
+    home, target = state.name_of_node(standby.source), state.name_of_node(standby.target)
+    return (
+        f"the image {standby.missing_image} on {target} differs from that on {home}",
+        f"run docker rmi {standby.missing_image} on {target}, and Cube copies it from {home}",
     )
 
 

@@ -133,7 +133,9 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
     if rejection := _round_refusal(draft, standby, body):
         return rejection
     image = body.missing_image[:REFERENCE_CHARS_MAX]
-    after = msgspec.structs.replace(standby, round=body.round, missing_image=image)
+    after = msgspec.structs.replace(
+        standby, round=body.round, missing_image=image, image_differs=body.image_differs
+    )
     if body.copy is not None and (missing := draft.storage.missing(standby.source, standby.names)):
         failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
         body = msgspec.structs.replace(body, copy=None, failure=failure)

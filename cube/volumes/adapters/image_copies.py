@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import json
 from collections.abc import AsyncIterator
 from functools import partial
 from http import HTTPStatus
@@ -22,9 +23,21 @@ from cube.drivers.docker.engine.connection import STREAM_ERRORS, connect, open_s
 from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
 from cube.drivers.docker.engine.failures import error_of
 from cube.model.errors import DriverFailed
+from cube.volumes.standby_images import IMAGE_DIFFERS
 
 STALL_S = 600.0  # the engine writes out a whole image before it sends or unpacks anything
 MARKS = "cube.invalid/standby-copy"  # a reserved domain (RFC 2606), so no pull can create it
+# The settings that decide how an image runs. Engines differ in which others they report.
+_SETTINGS = (
+    "Cmd",
+    "Entrypoint",
+    "Env",
+    "Healthcheck",
+    "StopSignal",
+    "User",
+    "Volumes",
+    "WorkingDir",
+)
 
 
 def _failed(cause: str) -> DriverFailed:
@@ -36,13 +49,14 @@ def _mark_of(image: str) -> str:
 
 
 async def fingerprint(engine: Engine, image: str) -> str:
-    """Return a text that identifies the image on any kind of engine, or "" if it is not here."""
+    """Return a text that identifies what the image runs on any engine, or "" if it is not here."""
     found = await engine.call(partial(image_store.inspect, reference=image))
     if found is None:
         return ""
     # An image's id depends on the engine's kind of image store.
-    parts = (found.get("Created") or "", *((found.get("RootFS") or {}).get("Layers") or ()))
-    return hashlib.sha256(" ".join(parts).encode()).hexdigest()
+    config, layers = found.get("Config") or {}, (found.get("RootFS") or {}).get("Layers")
+    parts = [layers, *(config.get(key) or None for key in _SETTINGS)]
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
 async def save(engine: Engine, image: str) -> AsyncIterator[bytes]:
@@ -85,25 +99,29 @@ class ImageCopier(HttpPeers):
     async def copy(self, engine: Engine, address: str, task_id: str, image: str) -> None:
         """Copy the image of a task from its node at `address`, unless this engine has it.
 
-        `image` is a canonical name with a tag. Raise DriverFailed on failure.
+        `image` is a canonical name with a tag. Raise DriverFailed on failure, with the code
+        IMAGE_DIFFERS if a user's image of that name is in the way.
         """
         mark = _mark_of(image)
         have = await fingerprint(engine, image)
-        if have and have != await fingerprint(engine, f"{MARKS}:{mark}"):
-            return
         old = await engine.call(partial(image_store.inspect, reference=image))
+        marked = await engine.call(partial(image_store.inspect, reference=f"{MARKS}:{mark}"))
+        is_foreign = old is not None and (marked is None or marked["Id"] != old["Id"])
+        params = {"have": have, "compare": str(int(is_foreign))}
         url = f"{self._scheme}://{address}/v1/internal/tasks/{task_id}/image"
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=STALL_S)
         try:
             async with (
                 contextlib.aclosing(self),
                 self._open().get(
-                    url, params={"have": have}, timeout=timeout, allow_redirects=False
+                    url, params=params, timeout=timeout, allow_redirects=False
                 ) as response,
             ):
                 if response.status == HTTPStatus.NOT_MODIFIED:
                     return
-                if response.status != HTTPStatus.OK:
+                if response.status == HTTPStatus.NO_CONTENT:
+                    raise DriverFailed(IMAGE_DIFFERS, f"{image} is another image", transient=True)
+                if is_foreign or response.status != HTTPStatus.OK:
                     raise _failed(f"{address} answered {response.status}")
                 await _load(engine, response.content.iter_any())
         except (aiohttp.ClientError, *STREAM_ERRORS) as error:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.api.handlers import forecast as handlers
 from cube.api.security.auth import Access
@@ -15,8 +17,10 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.ids import NodeId
 from cube.model.job import DriverName
+from cube.model.resources import Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
+from cube.ports.cluster import MemberView
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import served
 from tests.support.builders import World, group, job, job_spec, node_facts
@@ -65,6 +69,39 @@ async def test_status_shows_the_verdict_and_computes_it_once_per_state() -> None
         world.running(job("db", {"g": group(mounts=volumes("data"))}), "n2")
         line = "Forecast  db would stay down without n2 (cube plan lose)"
         assert line in (await cube(api, "status"))[1]
+
+
+async def test_verdict_tells_jobs_that_are_down_from_those_that_a_loss_takes_down() -> None:
+    world = three()
+    world.running(job("db", {"g": group(mounts=volumes("data"))}), "n2")
+    world.submit(job("big", {"g": group(resources=Resources(900_000, 0, 0))}))
+    async with served(world) as api:
+        found: Any = await api.get("/v1/forecast")
+    assert found["verdict"] == "big is down already; db would stay down without n2"
+
+
+class Alone(FakeCluster):
+    """A cluster whose other members are dead."""
+
+    def members(self) -> Sequence[MemberView]:
+        return [
+            one if one.node_id == self.node_id() else replace(one, state="dead")
+            for one in super().members()
+        ]
+
+
+@pytest.mark.parametrize("node", [(), ("n1",)])
+async def test_without_a_quorum_the_jobs_of_dead_hosts_are_down_already(
+    node: tuple[str, ...],
+) -> None:
+    world = three()
+    world.running(job("db", {"g": group(mounts=volumes("data"))}), "n2")
+    world.running(job("web"), "n3")
+    async with served(world, cluster_type=Alone) as api:
+        api.cluster.leader = None
+        _, out, err = await cube(api, "plan", "lose", *node)
+    assert [line for line in out if line.startswith("if ")] == ["if n1 dies:"], err
+    assert sum("it is down already" in line for line in out) == 2, out
 
 
 async def test_slow_forecast_of_a_large_cluster_goes_on_after_the_request(

@@ -222,6 +222,17 @@ def wait(cluster: StandbyCluster) -> None:
     cluster.now_ms += 30_001
 
 
+def cordon(cluster: StandbyCluster) -> None:
+    for node_id in set(cluster.state.nodes) - {cluster.node("a")}:
+        cluster.do(c.SetEligibility(node_id, eligible=False))
+
+
+def build_another_image(cluster: StandbyCluster) -> None:
+    cluster.do(
+        msgspec.structs.replace(cluster.next_round(), missing_image="db", image_differs=True)
+    )
+
+
 def fill(cluster: StandbyCluster) -> None:
     cluster.running(job("big", {"g": group(resources=Resources(3950, 0, 0))}), "b")
 
@@ -233,6 +244,8 @@ def fill(cluster: StandbyCluster) -> None:
         ({"spec": database(options=VolumeOptions())}, None, "volume data is only on a"),
         ({"target": ""}, None, "has no standby yet"),
         ({"target": ""}, lambda cluster: cluster.assign_standby("b"), "has no copy yet"),
+        ({"target": ""}, cordon, "cube node uncordon b"),
+        ({}, build_another_image, "the image db on b differs from that on a"),
         ({}, wait, "more than max_loss behind"),
         ({}, fill, "cannot fail over to b: not enough CPU on b"),
         ({}, lambda cluster: cluster.down("b"), "b is not ready"),
@@ -245,7 +258,7 @@ def test_volume_stays_down_if_its_standby_cannot_take_over(
     if event is not None:
         event(cluster)
     found = fate(cluster, "db", voters="acd")
-    assert (found.outcome, words in found.reason) == ("stays_down", True), found
+    assert (found.outcome, words in f"{found.reason} {found.fix}") == ("stays_down", True), found
 
 
 def test_volume_stays_down_if_its_standby_lacks_the_image() -> None:
@@ -309,6 +322,18 @@ def test_job_that_is_down_already_stays_down_whichever_host_dies(changes: dict[s
     cluster.submit(web(1, **changes))
     cluster.settle()
     assert {fate(cluster, node=name).reason for name in "abc"} == {"it is down already"}
+
+
+@pytest.mark.parametrize("state", ["preparing", "starting"])
+@pytest.mark.parametrize(("reason", "outcome"), [("", "stays_up"), ("pull_failed", "stays_down")])
+def test_group_whose_start_is_being_retried_is_down_already(
+    state: str, reason: str, outcome: str
+) -> None:
+    cluster = Cluster("a", "b", "c")
+    cluster.submit(web(1))
+    cluster.assign("web", "g", [0], "a")
+    cluster.report(cluster.live("web")[0], state, reason=reason)
+    assert fate(cluster, node="b").outcome == outcome
 
 
 def test_hosts_beyond_the_work_limit_are_named_as_unchecked(

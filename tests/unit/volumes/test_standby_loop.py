@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -23,6 +25,7 @@ from cube.model.volume_sets import may_freeze
 from cube.ports.cluster import Proposed
 from cube.ports.standbys import RoundResult
 from cube.scheduler.why.standbys import standby_warnings
+from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
@@ -256,6 +259,42 @@ async def test_image_that_cannot_be_had_is_reported_until_it_arrives(
     rounds.pull_error = ""
     await asyncio.sleep(70)
     assert (rounds.standby.missing_image, rounds.transfer.fills) == ("", 1)
+
+
+@virtual
+async def test_different_image_is_reported_even_while_no_task_runs() -> None:
+    rounds = Rounds()
+    rounds.pull_error = "image_differs"
+    await asyncio.sleep(10)
+    warnings = "".join(standby_warnings(rounds.machine.state, rounds.machine.now_ms))
+    assert "the image db:1 on b differs from that on a; run docker rmi db:1 on b" in warnings
+    rounds.machine.report(rounds.machine.live("db")[0], "failed", exit_code=1)
+    await asyncio.sleep(70)
+    assert rounds.standby.image_differs
+
+
+@pytest.mark.parametrize("was_different", [False, True])
+@virtual
+async def test_silent_home_neither_shows_nor_disproves_a_different_image(
+    was_different: bool,
+) -> None:
+    rounds = Rounds()
+    rounds.pull_error = "image_differs" if was_different else ""
+    await asyncio.sleep(10)
+    copy = AsyncMock(side_effect=DriverFailed("image_not_copied", "404", transient=True))
+    with pytest.raises(DriverFailed) if was_different else contextlib.nullcontext():
+        await fetch_image(AsyncMock(), copy, rounds.machine.state, rounds.machine.live("db")[0])
+
+
+@pytest.mark.parametrize(("pulled", "copies"), [("sha256:a", 0), ("sha256:b", 1), ("", 1)])
+@virtual
+async def test_image_is_compared_if_its_tag_stands_in_for_its_digest(
+    pulled: str, copies: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine, copy = Rounds().machine, AsyncMock()
+    monkeypatch.setattr(ClusterState, "digest_for", lambda *_: "sha256:a")
+    await fetch_image(AsyncMock(return_value=pulled), copy, machine.state, machine.live("db")[0])
+    assert copy.await_count == copies
 
 
 @virtual

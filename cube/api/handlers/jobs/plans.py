@@ -231,7 +231,7 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
         raise invalid("action", f"must be one of {', '.join(ACTIONS)}")
     state = call.state
     if body.action == "lose":
-        return await _plan_loss(call, state, node)
+        return await _plan_loss(call, call.api.local_view.of(state, call.api.now_ms()), node)
     try:
         deadline_ms = parse_duration_ms(body.deadline)
     except ValueError as error:
