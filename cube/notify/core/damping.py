@@ -50,7 +50,8 @@ CLEAR_MS = 10_000  # how long a problem must be absent before it is over
 CLEAR_FACTOR = 6  # applied for each earlier all-clear within FLAP_WINDOW_MS
 CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
-# After this many notices within BURST_MS, only outages and URGENT_CODES are announced at once.
+# After this many notices within BURST_MS, only outages, URGENT_CODES and the end of the last problem
+# are announced at once.
 BURST_NOTICES, BURST_MS = 10, 600_000
 URGENT_CODES = (
     FindingCode.NODE_DOWN,
@@ -135,7 +136,8 @@ class Damper:
         opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
         is_urgent = any(one.is_outage or one.code in URGENT_CODES for one in opened)
-        if not (opened or closed) or (recent >= BURST_NOTICES and not is_urgent):
+        is_all_clear = not opened and len(closed) == len(known.open)
+        if not (opened or closed) or (recent >= BURST_NOTICES and not (is_urgent or is_all_clear)):
             return None
         return RecordFindings(tuple(_recorded(one, level) for one in opened), tuple(closed))
 

@@ -297,6 +297,14 @@ async def test_outage_is_announced_during_a_burst_of_messages() -> None:
     assert rig.titles()[-1].startswith("web.g.0 is not serving")
 
 
+async def test_last_all_clear_does_not_wait_for_the_end_of_a_burst() -> None:
+    rig = running()
+    for number in range(10):
+        rig.world.do(c.RecordFindings((Finding(FindingCode.JOB_FAILED, f"job{number}"),)))
+    await rig.wait(20)
+    assert rig.titles()[-1].startswith("resolved: job")
+
+
 async def test_broken_network_paths_are_announced_in_time_to_follow_their_probes() -> None:
     rig = running()
     rig.warnings[Topic.NETWORK] = ["n2 is cut off; open a port"]
