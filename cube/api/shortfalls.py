@@ -17,6 +17,7 @@ from cube.api.slots import JobStatus, has_quit, wanted_slots
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import JobId, NodeId, task_name
@@ -300,5 +301,6 @@ def _keeps_failing(job: Job, tasks: Sequence[Task], now_ms: int) -> bool:
         if (entry.state is TaskState.PENDING or entry.state in FAILED_STATES)
         and is_failure(entry.state, entry.reason)
         and now_ms - entry.at_ms < FLAP_WINDOW_MS
+        and entry.reason != VOLUME_MISSING  # the task could not run now if that were still so
     }
     return len(failed_attempts) >= FLAP_FAILURES_MIN

@@ -321,3 +321,13 @@ async def test_single_kill_for_memory_is_announced_although_the_task_restarts_at
     rig.world.report(task, "running", 2)
     await rig.wait(620)
     assert rig.titles() == ["web.g.0 ran out of memory", "resolved: web.g.0 ran out of memory"]
+
+
+async def test_task_does_not_count_as_failing_once_its_missing_data_is_back() -> None:
+    rig = running()
+    task = rig.world.live("web")[0]
+    for attempt in (2, 3, 4):
+        rig.world.report(task, "pending", attempt, reason="volume_missing")
+    rig.world.report(task, "running", 4)
+    await rig.wait(30)
+    assert rig.titles() == []
