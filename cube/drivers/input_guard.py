@@ -46,7 +46,7 @@ class InputGuard:
                     (os.POSIX_SPAWN_DUP2, fd, 1),
                     (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
                 ],
-                setpgroup=0,  # the single file's Python has no `setsid` here
+                setsid=True,
             )
         except OSError as error:
             os.close(self._lifeline)
