@@ -44,7 +44,8 @@ class InputGuard:
                 file_actions=[
                     (os.POSIX_SPAWN_DUP2, lifeline, 0),
                     (os.POSIX_SPAWN_DUP2, fd, 1),
-                    (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+                    # Let go of the agent's log. The single file's Python can only duplicate.
+                    (os.POSIX_SPAWN_DUP2, lifeline, 2),
                 ],
                 setsid=True,
             )
