@@ -184,3 +184,27 @@ def test_node_that_returns_ends_only_the_connections_that_others_have_reset(
     lab.apply()
     assert not_reset(ends) == []
     assert echoes(kept)
+
+
+@pytest.mark.parametrize("where", ["1t2", 1], ids=["task", "process"])
+def test_handshake_with_a_dead_host_is_not_refused_before_it_can_go_to_another_task(
+    lab: Lab, stack: contextlib.ExitStack, where: int | str
+) -> None:
+    with inside(lab.space(where)):
+        sock = stack.enter_context(socket.socket())
+
+    def retransmissions() -> int:
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]  # tcpi_retransmits
+
+    lab.set_plugged(2, False)
+    sock.setblocking(False)
+    sock.connect_ex((SERVICE, PORT))
+    lab.cluster.down = {2}
+    lab.apply(1)
+    before = retransmissions()
+    until(lambda: retransmissions() > before)
+    lab.cluster.services = {5: (Endpoint(NEAR),)}
+    lab.apply(1)
+    sock.settimeout(2 * REPLY_TIMEOUT_S)
+    assert sock.recv(100)

@@ -367,6 +367,9 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
     far = f"{names.tunnel}, {names.inbound}"
     reset = f"ct mark {DOOMED:#x} tcp flags & rst == 0 goto refuse"
+    # A client that was sent to a dead node repeats its SYN. Once flush_connections() has forgotten
+    # the first one, the next goes to another task, so the client must not be refused before then.
+    await_flush = "ip daddr @gone ct state new ct status dnat ct status confirmed drop"
     return f"""
   chain forward {{ type filter hook forward priority filter - 5;
     iifname {{ {ours} }} meta mark set {ACCEPTED:#x}
@@ -376,6 +379,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     ip saddr @internal ct direction original ct original ip daddr != {wanted.range} goto refuse
     ip saddr @internal ct state invalid,untracked ip daddr != {wanted.range} drop
     {reset}
+    {await_flush}
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
@@ -385,6 +389,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
   chain from_host {{ type filter hook output priority filter - 5;
     meta mark {DOOMED:#x} ct mark set meta mark accept
     {reset}
+    {await_flush}
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
