@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from cube.drivers.docker.driver import DockerSettings
 from cube.drivers.docker.leases import guard
 from cube.drivers.process import lease, spawning
 from cube.drivers.process.lease import monotonic_ms, write_lease
+from cube.drivers.process.wire import pack
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, LaunchLease, LeasedAttempt, RunState
 from cube.ports.leases import LeaseEnforcer
@@ -291,3 +294,23 @@ async def test_renewal_does_not_allow_a_start_that_was_chosen_under_an_expired_l
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(leased(rig, OBEYS, monotonic_ms() - HOUR_MS - 3_000))
     assert (failed.value.code, rig.containers()) == ("no_lease", [])
+
+
+def test_guard_exits_when_another_guard_replaces_its_record_at_once(tmp_path: Path) -> None:
+    fields = {
+        "record": tmp_path / "record",
+        "leased_from_ms": monotonic_ms(),
+        "lost_after_ms": HOUR_MS,
+        "stop_signal": 0,
+        "stop_timeout_ms": 0,
+    }
+    order = pack([(key, str(value).encode()) for key, value in fields.items()])
+    overtaken = (
+        "from cube.drivers.docker.leases import guard; import pathlib; "
+        "guard.write_over = lambda path, _: pathlib.Path(path).write_text('a newer record'); "
+        "guard.main()"
+    )
+    with spawning.order_file(order) as stdin:
+        command = [sys.executable, "-c", overtaken]
+        ended = subprocess.run(command, stdin=stdin, timeout=20, check=False)
+    assert ended.returncode == guard.EXIT_REPLACED

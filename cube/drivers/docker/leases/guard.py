@@ -17,6 +17,7 @@ import _thread
 import os
 import signal
 import time
+from collections.abc import Callable
 
 from cube.drivers.docker.leases import reach
 from cube.drivers.process.host import boot_id, read_text
@@ -69,8 +70,7 @@ class Guard:
         signal.signal(signal.SIGTERM, self._on_sigterm)
         self._lease.due_action(monotonic_ms())
         with ignoring(OSError):
-            write_over(self._record, self._packed())
-            self._saved = read_text(self._record)
+            self._write(write_over)
         with ignoring(OSError):  # the agent has died
             os.write(1, READY if monotonic_ms() < self._lease.end_ms else TOO_LATE)
         os.close(1)
@@ -99,7 +99,7 @@ class Guard:
             return name not in os.listdir(directory)
         return False
 
-    def _packed(self) -> bytes:
+    def _write(self, write: Callable[[str, bytes], None]) -> None:
         changed = {
             "stage": self._stage,
             "leased_from_ms": f"{self._lease.from_ms:020d}",
@@ -107,7 +107,10 @@ class Guard:
             "guard": str(os.getpid()),
         }
         order = self._order | {key: [value.encode()] for key, value in changed.items()}
-        return pack([(key, value) for key, values in order.items() for value in values])
+        record = pack([(key, value) for key, values in order.items() for value in values])
+        write(self._record, record)
+        # Do not read it back, because another guard may already have replaced it.
+        self._saved = record.decode("utf-8", "replace")
 
     def _enter(self, stage: str) -> None:
         """Record the stage in the background, so that a slow disk cannot delay a signal."""
@@ -118,8 +121,7 @@ class Guard:
     def _save(self) -> None:
         with self._saving, ignoring(OSError):
             if self._saved and not self._is_replaced():
-                write_file(self._record, self._packed())
-                self._saved = read_text(self._record)
+                self._write(write_file)
 
     def _stop(self) -> None:
         """Send the stop signal, and then SIGKILL, until the container can no longer run."""
