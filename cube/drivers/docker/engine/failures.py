@@ -43,6 +43,7 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("no matching manifest|not (match|provide) the (specified|detected) .*platform", "image_platform",
      False, "the image is for another architecture"),
     ("toomanyrequests|too many requests", "pull_failed", True, "rate limited by the registry"),
+    ("mac to .*address already in use", "still_running", True, "an earlier container still has it"),
     ("port is already allocated|address already in use", "port_taken", False, ""),
     ("cannot assign requested address", "address_missing", False, "not an address of this host"),
     ("exec.*docker-init.*(not found|no such file)", "init_missing", False, "install tini"),

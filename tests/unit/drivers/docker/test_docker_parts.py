@@ -372,6 +372,8 @@ PORT = "driver failed programming external connectivity on endpoint x (0caff367f
         (f"{PORT}Error starting userland proxy: listen tcp4 127.0.0.1:2: bind: address already in "
          "use", "port_taken"),
         (f"{PORT}Bind for 127.0.0.1:2 failed: port is already allocated", "port_taken"),
+        ('error setting interface "veth0" MAC to "ca:e8:05:7a:5b:a6": address already in use',
+         "still_running"),
         ("write /var/lib/docker/x: no space left on device", "disk_full"),
         ("client version 1.99 is too new. Maximum supported API version is 1.41", "engine_down"),
     ],
