@@ -62,7 +62,7 @@ class HostLoss(Simulation):
         self.is_braked = False
 
     def settle(self) -> None:
-        """Let the tasks that are about to start do so, without waiting for anything else."""
+        """Start the pending tasks, but do not advance any rollout."""
         self.run(())
 
     def roll_out(self, job_id: JobId) -> None:

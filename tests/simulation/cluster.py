@@ -121,7 +121,7 @@ class Cluster:
         return name
 
     def resize(self, size: int) -> None:
-        """Replace the hosts, before any agent has started."""
+        """Replace the hosts with `size` new ones. Call this before starting any agent."""
         self.hosts.clear()
         self._host_count = 0
         for _ in range(size):

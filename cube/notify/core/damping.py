@@ -85,7 +85,7 @@ class Damper:
     def __init__(self) -> None:
         self._present_since_ms: dict[str, int] = {}
         self._absent_since_ms: dict[str, int] = {}
-        # These problems have had a node to blame, so they get their whole delay once it is back.
+        # Problems that were put down to a failed node. Their delay starts over when it recovers.
         self._once_implied: set[str] = set()
 
     def step(
