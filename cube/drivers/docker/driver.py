@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import weakref
-from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence, Set
 from functools import partial
 
 import msgspec
@@ -232,15 +232,18 @@ class DockerDriver:
         look = partial(self._footprints.stopped, doubtful, may_resume=True)
         self._ghosts = {(id_, running[id_]) for id_ in await asyncio.to_thread(look)}
         for task_id, attempt in self._ghosts:
-            name = container_name(task_id, attempt)
-            try:
-                async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
-                    if (task_id, attempt) in before:
-                        await self.signal(task_id, attempt, "SIGKILL")
-                    else:
-                        await self._engine.call(partial(Client.top, container=name))
-            except (DriverFailed, TimeoutError):
-                self._on_doubt()
+            # Ask every time, because the first error may not name containerd.
+            top = partial(Client.top, container=container_name(task_id, attempt))
+            await self._doubt_on_failure(self._engine.call(top))
+            if (task_id, attempt) in before:
+                await self._doubt_on_failure(self.signal(task_id, attempt, "SIGKILL"))
+
+    async def _doubt_on_failure(self, request: Awaitable[object]) -> None:
+        try:
+            async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
+                await request
+        except (DriverFailed, TimeoutError):
+            self._on_doubt()
 
     def report_outages(self, on_doubt: Callable[[], None]) -> None:
         self._on_doubt = on_doubt

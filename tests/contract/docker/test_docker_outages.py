@@ -8,6 +8,7 @@ import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import docker.errors
 import pytest
 
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
@@ -65,9 +66,16 @@ async def test_restarted_driver_tells_dead_containers_from_live_ones_while_the_e
 
 
 async def test_container_that_dies_without_containerd_is_noticed_then_and_afterwards(
-    engine: PrivateEngine, rig: DockerRig
+    engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id, pid = await started(rig)
+
+    def fail_vaguely(*_: object, **__: object) -> None:
+        """Answer once as the engine does until it has noticed that containerd is gone."""
+        monkeypatch.undo()
+        raise docker.errors.APIError("", explanation="transport is closing: unavailable")
+
+    monkeypatch.setattr(docker.APIClient, "top", fail_vaguely)
 
     async def is_given_up() -> bool:
         info = await rig.driver.fingerprint()
