@@ -148,9 +148,9 @@ async def test_terminal_session_works_on_remote_engine(rig: DockerRig) -> None:
     await run(rig, launch)
     order = ExecOrder(argv=("sh",), tty=True, rows=33, columns=77)
     session = await rig.driver.open_exec(launch.task_id, 1, order)
-    output, code = await communicate(session, b"stty size; exit 4\n")
+    output, code = await communicate(session, b"tty; exit 4\n")
     assert code == 4
-    assert b"stty size" in output
+    assert b"/dev/pts/" in output
 
 
 async def test_files_are_copied_in_and_out_on_remote_engine(rig: DockerRig) -> None:
