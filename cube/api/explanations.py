@@ -9,6 +9,7 @@ from cube.api.shortfalls import trimmed
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle, Reason
 from cube.scheduler.why.empty_slots import KEPT_ROOM, tally
 from cube.scheduler.why.group import task_count
+from cube.scheduler.work import WaitCause
 
 _HIDDEN: dict[str, str] = {
     Obstacle.KEPT: KEPT_ROOM,
@@ -61,4 +62,8 @@ def _blocked(seen: Explanation, real: Explanation) -> Explanation:
 def without_promises(found: list[Explanation]) -> list[Explanation]:
     """Leave out the explanations that say what a leader would do next, such as a failover."""
     promising = (ExplanationKind.WAITING, ExplanationKind.UNPLACED)
-    return [one for one in found if one.kind not in promising]
+    return [
+        one
+        for one in found
+        if one.kind not in promising or any(r.code == WaitCause.VOLUME_LOST for r in one.reasons)
+    ]

@@ -110,6 +110,7 @@ def test_database_waits_for_volume_recovery_after_its_node_is_removed(
         "it is removed",
         lambda: not cluster.cube("node", "rm", "-y", home.name, code=None).returncode,
     )
+    cluster.voters(1)  # the node that stops voting is briefly without a leader
     for command in (("why", "kept"), ("status", "kept")):
         assert f"volume kept_data was lost with node {home.name}" in cluster.cube(*command).stdout
     status = cluster.cube("status")
