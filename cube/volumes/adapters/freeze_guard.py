@@ -161,7 +161,12 @@ def _write_line(line: bytes) -> None:
 def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
     """Freeze and then thaw the containers. Do nothing if `wait_for_start` returns b"" (EOF)."""
     where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
-    with contextlib.closing(connect(where, REQUEST_TIMEOUT_S)) as client:
+    try:
+        client = connect(where, REQUEST_TIMEOUT_S)
+    except ENGINE_ERRORS:
+        _write_line(NOT_FROZEN)
+        return
+    with contextlib.closing(client):
         _write_line(READY)
         if wait_for_start():
             _freeze_and_thaw(client, order)

@@ -1,14 +1,15 @@
-"""Tests for freezing a container whose processes are slow to stop."""
+"""Tests for freezing a container whose processes are slow to stop, or whose engine is gone."""
 
 from __future__ import annotations
 
 import threading
+from pathlib import Path
 from unittest.mock import Mock
 
 import docker.errors
 import pytest
 
-from cube.volumes.adapters.freeze_guard import PAUSE_TRIES_MAX, pause
+from cube.volumes.adapters.freeze_guard import NOT_FROZEN, PAUSE_TRIES_MAX, Order, guard, pause
 
 BUSY = "Cannot pause container db: OCI runtime pause failed: unable to freeze: unknown"
 
@@ -35,3 +36,10 @@ def test_pause_fails_when_another_try_cannot_help(
     with pytest.raises(docker.errors.APIError):
         pause(client, "db", release)
     assert client.pause.call_count == tries
+
+
+def test_guard_answers_instead_of_crashing_when_the_engine_is_gone(
+    tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    guard(Order(f"unix://{tmp_path}/docker.sock", ("db",), 1_000), lambda: b"\n")
+    assert capfdbinary.readouterr() == (NOT_FROZEN, b"")
