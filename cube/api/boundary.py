@@ -189,7 +189,7 @@ def make_handler(route: Route) -> Answer:
         try:
             identity = identity_of(
                 api.access,
-                route.role,
+                route.role_for(request),
                 request,
                 api.cluster.node_id(),
                 trust,

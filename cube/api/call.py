@@ -155,6 +155,8 @@ class Route(msgspec.Struct, frozen=True):
     any_query: bool = False
     # also admit whoever holds this node's key, and with it the cluster's keys, without a token
     allows_own_node: bool = False
+    # with `format=prometheus`, the route returns only scrape targets
+    is_discovery: bool = False
     body: Any = None
     statuses: tuple[int, ...] = (200,)
     media: str = ""
@@ -170,6 +172,12 @@ class Route(msgspec.Struct, frozen=True):
                 return self.query | {"min_index"}
             case _:
                 return self.query
+
+    def role_for(self, request: web.BaseRequest) -> Role:
+        """Return the role that a request to this route needs."""
+        if self.is_discovery and request.query.get("format") == "prometheus":
+            return Role.METRICS
+        return self.role
 
     @property
     def app_role(self) -> Role | None:
@@ -435,9 +443,8 @@ class Call:
         state, app = self.api.cluster.state(), self.identity.app
         if self.identity.node_id:
             check_node(self.api.access, self.request)
-        recheck_access(
-            self.identity, self.route.role, state.trust, self.api.now_ms(), self.route.app_role
-        )
+        role = self.route.role_for(self.request)
+        recheck_access(self.identity, role, state.trust, self.api.now_ms(), self.route.app_role)
         if app and self.job and NameKind.JOB.of(self.job) not in state.apps.get(app, App()).owned:
             raise Problem("forbidden", f"job {self.job} no longer belongs to application {app}")
 

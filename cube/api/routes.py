@@ -88,7 +88,10 @@ _CLUSTER = (
         "GET", "/v1/events", _VIEWER, _STREAM, events.stream_events, "topic", "since", "tail",
         "follow", lane=Lane.EVENTS, media="text/event-stream",
     ),
-    _route("GET", "/v1/services", _VIEWER, _PAGE, services.list_services, "format", "job"),
+    _route(
+        "GET", "/v1/services", _VIEWER, _PAGE, services.list_services, "format", "job",
+        is_discovery=True,
+    ),
     _route("GET", "/v1/services/{service}", _VIEWER, _READ, services.show_service),
     _route("GET", "/v1/raft", _OPERATOR, _READ, cluster.show_raft),
     _route(
@@ -107,7 +110,7 @@ _CLUSTER = (
     _route("GET", "/v1/rebalance", _VIEWER, _READ, rebalance.show_rebalance),
     _route("POST", "/v1/rebalance", _OPERATOR, _WRITE, rebalance.start_rebalance),
     _route("GET", "/v1/gossip", _OPERATOR, _PAGE, cluster.show_gossip),
-    _route("GET", "/metrics", _VIEWER, _READ, metrics.show_metrics, media=_TEXT),
+    _route("GET", "/metrics", Role.METRICS, _READ, metrics.show_metrics, media=_TEXT),
     # This route needs no token. Like the dashboard's files, its response depends only on the
     # release.
     _route(
@@ -199,7 +202,7 @@ _TASKS = (
 )  # fmt: skip
 
 _NODES = (
-    _route("GET", "/v1/nodes", _VIEWER, _PAGE, nodes.list_nodes, "format"),
+    _route("GET", "/v1/nodes", _VIEWER, _PAGE, nodes.list_nodes, "format", is_discovery=True),
     _route("GET", "/v1/nodes/{node}", _VIEWER, _READ, nodes.show_node),
     _route("GET", "/v1/nodes/{node}/stats", _VIEWER, _READ, stats.show_node_stats),
     _route("GET", "/v1/nodes/{node}/debug", _OPERATOR, _READ, node_debug.show_debug),

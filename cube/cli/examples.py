@@ -275,6 +275,7 @@ EXAMPLES: dict[str, str] = {
     "token create": """
         cube token create --role deployer --description "pipeline of shop"
         cube token create --lifetime 12h  # a viewer, until tonight
+        cube token create --role metrics --description prometheus
         """,
     "token ls": "cube token ls",
     "token rm": "cube token rm 3fa9  # the id that `cube token ls` shows",

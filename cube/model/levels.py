@@ -64,6 +64,7 @@ SINCE: dict[str, int] = {
     "StartOneOff.time_limit_ms": 5,
     "Task.has_lost_health": 5,
     "TaskReport.stopped_for_ms": 5,
+    "TokenRole.METRICS": 5,
     "Volume.target": 5,
     "VolumeData.contents": 5,
     "VolumeData.may_be_empty": 5,

@@ -70,7 +70,7 @@ def configuration(cluster: TestCluster, directory: Path) -> Path:
     for number, node in enumerate(cluster.nodes[:2], 1):
         text = text.replace(f"10.0.0.{number}:7700", node.address)
     token = cluster.cube(
-        "token", "create", "--role", "viewer", "--description", "prometheus"
+        "token", "create", "--role", "metrics", "--description", "prometheus"
     ).stdout
     (directory / "cube-token").write_text(token)
     shutil.copy(cluster.nodes[0].directory / "ca.crt", directory)

@@ -21,7 +21,7 @@ from tests.security.route_roles import RIGHTS
 from tests.security.table import attack
 from tests.support.ports import free_port
 
-RANK = {"open": 0, "viewer": 1, "deployer": 2, "operator": 3}
+RANK = {"open": 0, "metrics": 1, "viewer": 2, "deployer": 3, "operator": 4}
 INVALID_IDENTITIES = ("", "expired", "removed", "wrong secret", "another's secret")
 IDLE_CONNECTIONS = FILES_MAX + 60
 BODIES = 600
@@ -60,7 +60,7 @@ def every_route_under_every_identity(target: Target) -> str:
 def is_allowed(identity: str, role: str) -> bool:
     """Return True if `identity` may use a route that requires `role`."""
     if identity.startswith("node"):
-        return role in ("open", "viewer", "node")
+        return role in ("open", "metrics", "viewer", "node")
     return role != "node" and RANK[role] <= RANK.get(identity, 0)
 
 

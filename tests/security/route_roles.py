@@ -20,6 +20,7 @@ GET /ui/
 GET /ui/{path:.+}
 POST /v1/sign-in
 """
+METRICS = "GET /metrics"
 VIEWER = """
 GET /v2/
 GET /v2/_catalog
@@ -38,7 +39,6 @@ GET /v1/services
 GET /v1/services/{service}
 GET /v1/cluster/settings
 GET /v1/rebalance
-GET /metrics
 GET /v1/jobs
 POST /v1/jobs/validate
 POST /v1/jobs/plan
@@ -192,6 +192,7 @@ RIGHTS: dict[str, str] = {
     route: role
     for role, routes in (
         ("open", OPEN),
+        ("metrics", METRICS),
         ("viewer", VIEWER),
         ("deployer", DEPLOYER),
         ("operator", OPERATOR),

@@ -26,7 +26,8 @@ Every node answers every request. Times are RFC 3339 in UTC, sizes bytes, durati
 `10m` and `64MiB` work too. Later releases may add keys, words and codes: ignore those that you do not know.
 
 **Access.** Send an API token as `Authorization: Bearer TOKEN`. Each operation names the role that it \
-requires. Deployers may also do what viewers may, and operators everything. A cluster that runs with \
+requires. Deployers may also do what viewers may, and operators everything. The role metrics may only \
+read `/metrics` and the lists in `format=prometheus`. A cluster that runs with \
 `--insecure` has no tokens.
 
 **Errors** are `application/problem+json` (RFC 9457), and their `code` is for programs.

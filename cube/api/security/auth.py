@@ -55,6 +55,7 @@ class Role(enum.StrEnum):
     """The role that a caller needs to use a route. Every route declares one."""
 
     OPEN = "open"
+    METRICS = "metrics"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"
@@ -65,6 +66,7 @@ class CallerKind(enum.StrEnum):
     """The kind of caller that a request has authenticated as."""
 
     ANONYMOUS = "nobody"
+    METRICS = "metrics"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"
@@ -78,6 +80,7 @@ _USERS = frozenset({CallerKind.VIEWER, CallerKind.DEPLOYER, CallerKind.OPERATOR}
 # requests.
 MAY_USE: Mapping[Role, frozenset[CallerKind]] = {
     Role.OPEN: frozenset(CallerKind),
+    Role.METRICS: frozenset(CallerKind) - {CallerKind.ANONYMOUS},
     Role.VIEWER: _USERS | {CallerKind.NODE, CallerKind.TRUSTED},
     Role.DEPLOYER: frozenset({CallerKind.DEPLOYER, CallerKind.OPERATOR, CallerKind.TRUSTED}),
     Role.OPERATOR: frozenset({CallerKind.OPERATOR, CallerKind.TRUSTED}),
@@ -85,6 +88,7 @@ MAY_USE: Mapping[Role, frozenset[CallerKind]] = {
 }
 
 _KIND_OF = {
+    TokenRole.METRICS: CallerKind.METRICS,
     TokenRole.VIEWER: CallerKind.VIEWER,
     TokenRole.DEPLOYER: CallerKind.DEPLOYER,
     TokenRole.OPERATOR: CallerKind.OPERATOR,
@@ -285,6 +289,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
 
 
 _ROLE_REQUIREMENTS: Mapping[Role, str] = {
+    Role.VIEWER: "reading anything but metrics and scrape targets requires a viewer's token",
     Role.DEPLOYER: "changing jobs and images requires a deployer's token",
     Role.OPERATOR: "this requires an operator's token",
     Role.NODE: "this is for nodes of the cluster only",

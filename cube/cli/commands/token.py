@@ -8,7 +8,7 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.output import listing, note, out, print_json_result, table
 
-ROLES = ("viewer", "deployer", "operator")
+ROLES = ("metrics", "viewer", "deployer", "operator")
 
 
 @group("token")
@@ -22,7 +22,7 @@ def token() -> None:
     type=click.Choice(ROLES),
     default="viewer",
     show_default=True,
-    help="viewer reads, deployer runs jobs, operator does everything.",
+    help="metrics is for Prometheus, viewer reads, deployer runs jobs, operator does everything.",
 )
 @click.option("--lifetime", metavar="TIME", help="Lifetime, such as 12h (default: never expires).")
 @click.option("--description", default="", help="Description, shown in lists.")
@@ -50,7 +50,8 @@ def token_create(
     note(f"token {created.id}, {scope}, {until}; it is not shown again")
     if app and role == "viewer":
         note("a viewer can only read; to deploy, create a token with --role deployer")
-    note("on another machine: cube login HOST    asks for it; or CUBE_TOKEN, --token-file FILE")
+    if role != "metrics":
+        note("on another machine: cube login HOST    asks for it; or CUBE_TOKEN, --token-file FILE")
     note(f"cube token rm {created.id} ends it")
 
 

@@ -50,6 +50,7 @@ _NODE_URI = re.compile(r"cube://([!-.0-~]{1,64})/([a-z]{1,16})/([!-.0-~]{1,64})"
 class TokenRole(enum.StrEnum):
     """The role of an API token. Each role includes the permissions of the roles before it."""
 
+    METRICS = "metrics"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"

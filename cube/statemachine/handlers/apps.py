@@ -340,10 +340,11 @@ def register(draft: Draft, app: str, role: TokenRole) -> Rejected | None:
 
     All names that start with the name of the application are reserved for it.
     """
-    if role is TokenRole.OPERATOR:
+    if role in (TokenRole.OPERATOR, TokenRole.METRICS):
+        token = "an operator's token" if role is TokenRole.OPERATOR else "a metrics token"
         return Rejected(
             RejectReason.INVALID,
-            "an operator's token cannot be limited to an application; use the role deployer or viewer",
+            f"{token} cannot be limited to an application; use the role deployer or viewer",
         )
     return _put(draft, app, draft.apps.get(app, App()))
 

@@ -242,7 +242,7 @@ export async function start(isAgain = false) {
     loadPast().catch(() => {}); // the page is useful without past events
   } catch (problem) {
     if (mine !== visit) return;
-    if (problem.status === 401) return signOut(hasToken() ? problem.message : "");
+    if ([401, 403].includes(problem.status)) return signOut(hasToken() ? problem.message : ""); // 403: a token for metrics
     link.value = { state: "failed", why: problem.message };
     again = setTimeout(() => start(true), ROUND_MS); // retry automatically, since the screen may be unattended
   }

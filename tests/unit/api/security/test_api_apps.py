@@ -19,7 +19,7 @@ from tests.unit.api.security.test_api_auth import SECRET, bearer
 from tests.unit.api.security.test_token_revocation_ends_streams import TIMEOUT_S, guarded, rest_of
 
 CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes, GET /v1/nodes/{node}/absent,
-    GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,
+    GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,
     GET /v1/nodes/{node}/volumes, GET /v1/nodes/{node}/gc, POST /tasks, GET /tasks, DELETE /tasks/{task},
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}, GET /v1/nodes/{node}/volume-space,
     GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/history, GET /v1/volumes/{volume}/move,

@@ -37,9 +37,11 @@ REMOVED = "removed-node"
 
 # The headers that each identity sends, and the roles whose routes the identity may use.
 IDS = {"viewer": "0000000a", "deployer": "0000000b", "operator": "0000000c", "expired": "0000000d"}
-READS = {Role.OPEN, Role.VIEWER}
+IDS["metrics"] = "00000009"
+READS = {Role.OPEN, Role.METRICS, Role.VIEWER}
 ALLOWED_ROLES = {
     "nobody": {Role.OPEN},
+    "metrics": {Role.OPEN, Role.METRICS},
     "viewer": READS,
     "deployer": READS | {Role.DEPLOYER},
     "operator": READS | {Role.DEPLOYER, Role.OPERATOR},
@@ -60,7 +62,7 @@ ALLOWED_ROLES = {
     "operator who says that a node sent it": READS | {Role.DEPLOYER, Role.OPERATOR},
 }
 FORBIDDEN = {
-    "viewer", "deployer", "operator", "node", "removed node", "another cluster's node",
+    "metrics", "viewer", "deployer", "operator", "node", "removed node", "another cluster's node",
     "node for an operator", "node for a viewer", "node with a token of its own", "node for nobody",
     "operator who says that a node sent it",
 }  # fmt: skip
@@ -135,6 +137,28 @@ async def test_each_identity_can_use_exactly_the_routes_that_its_role_allows(
         if not expected:
             wrong.append(f"{route.method} {route.path} ({route.role}): {status}")
     assert not wrong
+
+
+@pytest.mark.promise("P4")
+@pytest.mark.parametrize(
+    ("path", "status"),
+    [
+        ("/metrics", 200),
+        ("/v1/nodes?format=prometheus", 200),
+        ("/v1/services?format=prometheus&job=shop", 200),
+        ("/v1/services?format=prometheus&index=0&wait=0", 200),
+        ("/v1/nodes?format=json", 403),
+        ("/v1/nodes?format=json&format=prometheus", 403),
+        ("/v1/nodes?format=prometheus&format=json", 400),
+        ("/v1/jobs?format=prometheus", 403),
+        ("/v1/tasks/any/logs?format=prometheus", 403),
+    ],
+)
+async def test_metrics_token_reads_only_metrics_and_scrape_targets(
+    guarded: Served, path: str, status: int
+) -> None:
+    async with guarded.client.get(path, headers=bearer(IDS["metrics"])) as response:
+        assert response.status == status
 
 
 async def test_node_certificate_creates_tokens_only_on_its_own_node(guarded: Served) -> None:

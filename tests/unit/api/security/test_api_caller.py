@@ -21,7 +21,7 @@ from tests.unit.api.test_api_streams import past_events
 Json = Any
 
 
-@pytest.mark.parametrize("role", TokenRole)
+@pytest.mark.parametrize("role", [TokenRole.VIEWER, TokenRole.DEPLOYER, TokenRole.OPERATOR])
 async def test_status_reports_the_role_and_description_of_the_token_used_by_the_caller(
     role: TokenRole,
 ) -> None:
