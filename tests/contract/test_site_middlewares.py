@@ -16,6 +16,7 @@ from aiohttp import web
 from yarl import URL
 
 from cube.compose.routes.traefik_middlewares import translate
+from cube.jobfile.middlewares import PATTERNS_MAX
 from cube.model.middlewares import Middleware
 from cube.sites.core.proxy_config import Site
 from tests.contract.test_site_proxy import CERTIFICATE, TO_SHOP, CaddyProcess
@@ -146,6 +147,18 @@ async def test_redirect_rejects_a_very_long_url(caddy: CaddyProcess, backends: l
     assert await ask(caddy.ports[1], f"GET /old/{'a' * 8000}", "Status") == {"Status": "414"}
 
 
+async def test_paths_that_differ_in_case_lead_to_different_sites(
+    caddy: CaddyProcess, backends: list[str]
+) -> None:
+    steps = (Middleware(response_headers={"Site": "inner"}),)
+    inner = Site("shop.org", "/a-b~", "shop", "api", (backends[0],), False, steps)
+    outer = Site("shop.org", "", "shop", "web", (backends[0],))
+    assert await caddy.proxy.load(caddy.document(inner, outer)) == ""
+    for path, site in (("/a-b~/c", "inner"), ("/A-b~/c", None), ("/a-b~c", None)):
+        found = await ask(caddy.ports[1], f"GET {path}", "Status", "Site", "Got-Cube-Target")
+        assert found == {"Status": "200", "Site": site, "Got-Cube-Target": None}
+
+
 async def test_proxy_accepts_every_regular_expression_that_a_job_may_have(
     caddy: CaddyProcess,
 ) -> None:
@@ -154,7 +167,8 @@ async def test_proxy_accepts_every_regular_expression_that_a_job_may_have(
     texts = {"".join(chance.choices(parts, k=chance.randint(1, 7))) for _ in range(10_000)}
     steps = [step for text in sorted(texts) for step in translate([redirect(text, "a")]) or ()]
     assert len(steps) > 500
-    await load(caddy, "127.0.0.1:9", tuple(steps))
+    for start in range(0, len(steps), PATTERNS_MAX):
+        await load(caddy, "127.0.0.1:9", tuple(steps[start : start + PATTERNS_MAX]))
 
 
 # Traefik 3 discards these headers unless the client is a trusted proxy.

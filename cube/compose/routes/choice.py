@@ -60,7 +60,27 @@ def choose(
             if not choice.refusal and choice is not other and (why := _conflict(choice, other)):
                 choice.refusal = why
                 unchecked.append(choice)
-    return choices
+    return [_with_final_slash(choice, choices) for choice in choices]
+
+
+def _with_final_slash(choice: Choice, choices: list[Choice]) -> Choice:
+    """Redirect /api to /api/ if the route is only for /api/, and /api is restricted.
+
+    A site matches both paths.
+    """
+    path = choice.match.site.path
+    if choice.refusal or not path or path == choice.match.path:
+        return choice
+    if not any(
+        other.route.may_restrict
+        and other.match.overlaps(choice.match)
+        and path.startswith(other.match.path)
+        for other in choices
+    ):
+        return choice
+    pattern = f"^(https://[^/]+{path.replace('.', '[.]')})([?]|$)"
+    steps = (Middleware(redirect_from=pattern, redirect_to="${1}/${2}"), *choice.route.middlewares)
+    return Choice(msgspec.structs.replace(choice.route, middlewares=steps), choice.match, "")
 
 
 def is_site(match: Match) -> bool:

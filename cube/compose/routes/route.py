@@ -31,8 +31,11 @@ class Match(msgspec.Struct, frozen=True):
         return site_name(f"{self.host or ''}{self.path}")
 
     def overlaps(self, other: Match) -> bool:
-        """Return True if a request could match both. Like sites, this ignores the case of paths."""
-        if None not in (self.host, other.host) and self.host != other.host:
+        """Return True if a request could match both, for a service that ignores the case of paths."""
+        if (
+            len({host.removesuffix(".") for host in (self.host, other.host) if host is not None})
+            > 1
+        ):
             return False
         mine, theirs = self.site.path.lower(), other.site.path.lower()
         return mine.startswith(theirs) or theirs.startswith(mine)

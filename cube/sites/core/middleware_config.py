@@ -12,8 +12,15 @@ from cube.model.middlewares import Middleware
 
 Handler = dict[str, object]
 
+AMBIGUOUS_PATH: Handler = {
+    "handler": "static_response",
+    "status_code": 400,
+    "body": "ambiguous path\n",
+}
+
 # Caddy can match and replace text in a header, so redirects use this one as a variable.
 _URL_HEADER = "Cube-Url"
+_URL, _QUERY = f"{{http.request.header.{_URL_HEADER}}}", "{http.request.uri.query}"
 # A replacement can multiply a URL's length, so URLs of 8,000 characters or more are rejected. RE2
 # limits each repetition to 1,000.
 _LONG_URL = "^" + ".{1000}" * 8
@@ -22,6 +29,16 @@ _SET_URL: Handler = {
     "handler": "headers",
     "request": {"set": {_URL_HEADER: ["https://{http.request.hostport}{http.request.uri}"]}},
 }
+# These set the URL as a service may read it: decoded, and without repeated slashes.
+_SET_PLAIN_URL: list[Handler] = [
+    {"handler": "headers", "request": change}
+    for change in (
+        {"set": {_URL_HEADER: ["{http.request.uri.path}"]}},
+        {"replace": {_URL_HEADER: [{"search_regexp": "//+", "replace": "/"}]}},
+        {"set": {_URL_HEADER: [f"https://{{http.request.hostport}}{_URL}?{_QUERY}"]}},
+        {"replace": {_URL_HEADER: [{"search_regexp": "[?]$", "replace": ""}]}},
+    )
+]
 _DELETE_URL: Handler = {"handler": "headers", "request": {"delete": [_URL_HEADER]}}
 _COMPRESS: Handler = {
     "handler": "encode",
@@ -98,8 +115,7 @@ def _strip_routes(prefixes: Sequence[str], group: str) -> list[dict[str, object]
 def _redirect(step: Middleware) -> Handler:
     too_long = {"handler": "static_response", "status_code": 414}
     replacement = {"search_regexp": step.redirect_from, "replace": step.redirect_to}
-    location = {"Location": [f"{{http.request.header.{_URL_HEADER}}}"]}
-    answer = {"handler": "static_response", "headers": location}
+    answer = {"handler": "static_response", "headers": {"Location": [_URL]}}
     for_get, for_others = (301, 308) if step.redirect_permanent else (302, 307)
     matched = [
         {"handle": [{"handler": "headers", "request": {"replace": {_URL_HEADER: [replacement]}}}]},
@@ -110,6 +126,9 @@ def _redirect(step: Middleware) -> Handler:
         {"match": [{"vars": {_IS_LONG_URL: ["yes"]}}], "handle": [too_long]},
         {"handle": [_SET_URL]},
         _if_url_matches(step.redirect_from, {"handler": "subroute", "routes": matched}),
+        # A redirect may hide a path, so another spelling of that path must not get past it.
+        {"handle": _SET_PLAIN_URL},
+        _if_url_matches(step.redirect_from, AMBIGUOUS_PATH),
         {"handle": [_DELETE_URL]},
     ]
     return {"handler": "subroute", "routes": routes}

@@ -36,6 +36,7 @@ from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import replaced_spec
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
+from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
@@ -239,6 +240,8 @@ def document(
     redirecting = {site.host for site in sites for step in site.middlewares if step.redirect_from}
     if redirecting:
         routes.append(long_url_route(sorted(redirecting)))
+    if with_paths := redirecting | {site.host for site in sites if site.path}:
+        routes.append(dot_segment_route(sorted(with_paths)))
     routes += [_route(site, trusted_proxies) for site in sites]
     servers: dict[str, object] = {
         "http": _server(HTTP_PORT, [_challenge_route(), *_redirect(hosts), _NOT_FOUND_ROUTE]),
@@ -321,8 +324,10 @@ def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]
 
 def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
     match: dict[str, object] = {"host": [site.host]}
+    steps = list(handlers(site.middlewares))
     if site.path:
-        match["path"] = [site.path, f"{site.path}/*"]
+        match |= path_matcher(site.path)
+        steps = spelling_check(site.path) + steps
     proxy: dict[str, object] = {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in site.upstreams],
@@ -341,7 +346,7 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
         proxy["headers"] = headers
     if trusted_proxies:
         proxy["trusted_proxies"] = list(trusted_proxies)
-    return {"match": [match], "handle": [*handlers(site.middlewares), proxy], "terminal": True}
+    return {"match": [match], "handle": [*steps, proxy], "terminal": True}
 
 
 def _policy(host: str) -> dict[str, object]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -203,6 +204,15 @@ def test_open_path_below_a_protected_host_is_served_only_if_it_comes_first() -> 
     found = project(web=labelled(*hook, *router(middlewares="login")))
     assert served(found) == {"a.org/hook": "web:80"}
     assert not served(project(web=labelled(*hook, *router(middlewares="login", priority="99"))))
+
+
+def test_path_without_its_final_slash_is_redirected_only_if_it_is_protected() -> None:
+    hook = router("hook", f"{HOST} && PathPrefix(`/hook/`)")
+    assert not project(web=labelled(*hook, *router())).spec.groups["web"].middlewares
+    found = project(web=labelled(*hook, *router(middlewares="login")))
+    [step] = found.spec.groups["web"].middlewares
+    assert re.search(step.redirect_from, "https://a.org/hook?a")
+    assert not re.search(step.redirect_from, "https://a.org/hook/")
 
 
 def test_paths_of_one_host_lead_to_different_services() -> None:

@@ -15,6 +15,7 @@ from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
 from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
+from cube.sites.core.path_config import path_matcher
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
 from tests.support.builders import job
@@ -142,10 +143,10 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("a.org", "a.org/x/y", "a.org/x", "b.org")}))
     routes = servers(proxy_document(cluster))["https"]["routes"]
-    matches = [route["match"][0] for route in routes[1:-1]]
+    matches = [route["match"][0] for route in routes[1:-1] if route.get("terminal")]
     assert matches == [
-        {"host": ["a.org"], "path": ["/x/y", "/x/y/*"]},
-        {"host": ["a.org"], "path": ["/x", "/x/*"]},
+        {"host": ["a.org"], **path_matcher("/x/y")},
+        {"host": ["a.org"], **path_matcher("/x")},
         {"host": ["a.org"]},
         {"host": ["b.org"]},
     ]

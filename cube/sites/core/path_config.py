@@ -1,0 +1,49 @@
+"""Make the proxy forward only the path that it matched.
+
+Caddy matches a path after decoding and cleaning it, but forwards it as the client wrote it. A
+service that reads `/admin/../public` differently would then run a handler that has no site. Such
+requests are rejected, because no single rewriting is right for every service.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from cube.sites.core.middleware_config import AMBIGUOUS_PATH, Handler
+
+# Caddy's matchers do not see the path as it was written, unless it is copied to a header.
+_HEADER = "Cube-Target"
+# Some services decode twice, take a backslash for a slash, or drop `;parameters` from a segment.
+_SLASH, _DOT = r"(/|\\|%(25)*(2f|5c))", r"(\.|%(25)*2e)"
+_DOT_SEGMENT = rf"(?i)^[^?]*{_SLASH}{_DOT}{_DOT}?({_SLASH}|[;?]|%(25)*(00|23|3b|3f)|$)"
+
+
+def dot_segment_route(hosts: Sequence[str]) -> dict[str, object]:
+    """Return the route that rejects paths with a `.` or `..` segment, in any spelling."""
+    return {"match": [{"host": list(hosts)}], "handle": _reject(_target_matches(_DOT_SEGMENT))}
+
+
+def path_matcher(path: str) -> dict[str, object]:
+    """Return the matcher for all spellings of a site's path and the paths below it.
+
+    Unlike Caddy's `path` matcher, it is case-sensitive.
+    """
+    return {"path_regexp": {"pattern": rf"^{re.escape(path)}([/;\\]|$)"}}
+
+
+def spelling_check(path: str) -> list[Handler]:
+    """Return the handlers that reject other spellings of a site's path, such as `//%61pi`."""
+    return _reject({"not": [_target_matches(f"^{re.escape(path)}([/?]|$)")]})
+
+
+def _target_matches(pattern: str) -> dict[str, object]:
+    return {"header_regexp": {_HEADER: {"pattern": pattern}}}
+
+
+def _reject(matcher: dict[str, object]) -> list[Handler]:
+    return [
+        {"handler": "headers", "request": {"set": {_HEADER: ["{http.request.uri}"]}}},
+        {"handler": "subroute", "routes": [{"match": [matcher], "handle": [AMBIGUOUS_PATH]}]},
+        {"handler": "headers", "request": {"delete": [_HEADER]}},
+    ]
