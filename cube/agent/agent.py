@@ -185,6 +185,7 @@ class Agent:
             volumes=self._volumes if self._volumes.has_docker else None,
             measures=self._measuring.measures,
             note=self._measuring.writes.note,
+            note_use=self._measuring.writes.note_use,
             diagnose=diagnose,
             sender=self._sender,
         )

@@ -205,6 +205,7 @@ def make_handler(route: Route) -> Answer:
         if guard is not None and identity.kind is not CallerKind.ANONYMOUS:
             guard.on_authenticated(identity.actor)
         request[audit.ACTOR] = identity.actor
+        api.record_use(identity.token_id)
         # Trust the forwarding header only if a node sent it. Otherwise a user could set it to evade
         # the audit.
         is_from_node = bool(identity.node_id) or not api.access.tokens

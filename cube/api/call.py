@@ -41,9 +41,11 @@ from cube.model.commands import Body
 from cube.model.derived import Derived
 from cube.model.diagnostics.forecast import Forecast
 from cube.model.ids import CommandId
+from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.security.audit import AuditNote
+from cube.model.security.trust import TOKEN_USE_STEP_MS
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
@@ -211,6 +213,7 @@ class Api:
         volumes: LocalVolumes | None = None,
         measures: RecordedMetrics | None = None,
         note: Callable[[AuditNote], bool] = lambda _: True,
+        note_use: Callable[[str], None] = lambda _: None,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
         sender: Sender | None = None,
     ) -> None:
@@ -256,6 +259,7 @@ class Api:
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or RecordedMetrics()
         self.note = note  # audits a write that bypasses the log; False if it was only counted
+        self.note_use = note_use
         self.sign_ins = SignInCodes()
         self.tunnels = RecentTunnels()
         self.diagnose = diagnose
@@ -271,6 +275,14 @@ class Api:
         This prevents a slow clock from extending a token's lifetime.
         """
         return max(self.cluster.state().now_ms, self.clock.now_ms())
+
+    def record_use(self, token_id: str) -> None:
+        """Have a token's use written to the log, unless some node has done that lately."""
+        state = self.cluster.state()
+        token = state.trust.tokens.get(token_id)
+        is_due = token is not None and self.now_ms() - token.used_at_ms >= TOKEN_USE_STEP_MS
+        if is_due and state.level >= TOKENS_LEVEL:
+            self.note_use(token_id)
 
     def next_request_id(self) -> str:
         self._request_number += 1

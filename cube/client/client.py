@@ -27,6 +27,7 @@ from cube.model.views.access import (
     SignInCode,
     TokenChanged,
     TokenMade,
+    TokenRemoved,
     TokenView,
 )
 from cube.model.views.answers import Page
@@ -149,8 +150,8 @@ class Client(NotificationClient, VolumeClient):
         body = {"action": action, "names": names}
         return self._write_json("POST", f"/v1/apps/{_quote_segment(app)}", AppView, body)
 
-    def remove_token(self, id_: str) -> TokenChanged:
-        return self._write("DELETE", f"/v1/tokens/{_quote_segment(id_)}", TokenChanged)
+    def remove_token(self, id_: str) -> TokenRemoved:
+        return self._write("DELETE", f"/v1/tokens/{_quote_segment(id_)}", TokenRemoved)
 
     def revoke_tokens(self, keep: Sequence[str]) -> TokenChanged:
         """Remove all join tokens, and all API tokens except the caller's and those in `keep`."""

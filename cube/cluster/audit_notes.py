@@ -2,7 +2,7 @@
 
 These events produce no Raft command of their own, so the records are batched into no-op commands in
 the Raft log, which replicates them to every node. Rate limits ensure that even a million requests
-add only an occasional small entry to the log.
+add only an occasional small entry to the log. The last use of each token is recorded likewise.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import ProposeWithId, propose_until_committed
-from cube.model.commands import Noop
+from cube.model.commands import Noop, NoteTokenUse
 from cube.model.ids import CommandId, NodeId
 from cube.model.security.audit import AuditNote
+from cube.model.security.trust import TOKEN_USE_STEP_MS
 from cube.ports.clock import Clock
 from cube.statemachine.handlers.audit import REFUSED
 
@@ -55,7 +56,21 @@ class AuditNotes:
         # number of requests suppressed for each actor since that actor's last audit note
         self._suppressed: Counter[str] = Counter()
         self._waiting: list[AuditNote] = []  # holds at most NOTES_MAX audit notes
+        # when each token's use was last queued, on the monotonic clock, and the uses that wait
+        self._used_at_ms: dict[str, int] = {}
+        self._used: set[str] = set()
         self._wake = asyncio.Event()
+
+    def note_use(self, token_id: str) -> None:
+        """Queue a report that a valid token was used, unless this node has lately made one."""
+        now_ms = self._clock.monotonic_ms()
+        since_ms = now_ms - TOKEN_USE_STEP_MS
+        if self._used_at_ms.get(token_id, since_ms) > since_ms:
+            return
+        recent = {id_: at_ms for id_, at_ms in self._used_at_ms.items() if at_ms > since_ms}
+        self._used_at_ms = recent | {token_id: now_ms}
+        self._used.add(token_id)
+        self._wake.set()
 
     def note(self, note: AuditNote) -> bool:
         """Queue an audit note for the Raft log and return True.
@@ -117,6 +132,17 @@ class AuditNotes:
             if self._waiting:
                 notes, self._waiting = tuple(self._waiting), []
                 await self._propose_notes(notes, propose)
+            if self._used:
+                await self._propose_uses(propose)
+
+    async def _propose_uses(self, propose: ProposeWithId) -> None:
+        body, self._used = NoteTokenUse(tuple(sorted(self._used))), set()
+        await propose_until_committed(
+            lambda command_id: propose(body, actor="node", command_id=command_id),
+            CommandId(self._new_id()),
+            TOGETHER_S,
+            f"token_use_waits tokens={len(body.ids)}",
+        )
 
     async def _propose_notes(self, notes: tuple[AuditNote, ...], propose: ProposeWithId) -> None:
         await propose_until_committed(

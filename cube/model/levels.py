@@ -48,6 +48,7 @@ SINCE: dict[str, int] = {
     "Job.forgotten": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
+    "NoteTokenUse": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
     "PathReport.mtus": 5,
@@ -64,6 +65,8 @@ SINCE: dict[str, int] = {
     "StartOneOff.time_limit_ms": 5,
     "Task.has_lost_health": 5,
     "TaskReport.stopped_for_ms": 5,
+    "TokenRecord.made_by": 5,
+    "TokenRecord.used_at_ms": 5,
     "TokenRole.METRICS": 5,
     "Volume.target": 5,
     "VolumeData.contents": 5,
@@ -73,6 +76,9 @@ SINCE: dict[str, int] = {
     "WrittenVolume": 5,
 }
 GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may report `lost`
+# From then on, tokens record their use and their creator, expired ones are deleted, removal stops
+# their one-offs, and an application may back up its volumes but not claim imported ones.
+TOKENS_LEVEL = SINCE["NoteTokenUse"]
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a

@@ -22,10 +22,13 @@ from cube.model.job import (
     RestartPolicy,
 )
 from cube.model.standby_rules import groups_needing_lease
+from cube.model.units import DURATION_MS_MAX
 
 ONE_OFFS_ACTIVE_MAX = 10  # per job
 # The output of finished detached commands is kept this long, for this many commands per job.
 ONE_OFFS_KEPT, ONE_OFF_KEPT_MS = 10, 24 * 3_600_000
+# An application's token chooses its group's stop_timeout, and could use it to outlast its removal.
+APP_STOP_TIMEOUT_MS_MAX = 60_000
 
 
 def one_off_id(parent: JobId, number: int) -> JobId:
@@ -44,6 +47,7 @@ def one_off_spec(
     command: tuple[str, ...],
     entrypoint: tuple[str, ...],
     time_limit_ms: int = 0,
+    stop_timeout_ms_max: int = DURATION_MS_MAX,
 ) -> JobSpec:
     """Return the spec of a one-off in the group `name`. Empty arguments keep the group's values.
 
@@ -64,6 +68,7 @@ def one_off_spec(
         entrypoint=entrypoint or group.entrypoint,
         docker=docker,
         time_limit_ms=time_limit_ms or group.time_limit_ms,
+        stop_timeout_ms=min(group.stop_timeout_ms, stop_timeout_ms_max),
         restart=RestartPolicy(RestartCondition.NEVER),
         # An automatic failover must be able to rely on every writer having stopped.
         on_partition=OnPartition.STOP if name in groups_needing_lease(spec) else OnPartition.KEEP,

@@ -218,8 +218,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return trust.create_token(draft, body)
         case ChangeApp():
             return apps.change(draft, body)
-        case c.KeepTokenKey():
-            return trust.keep_token_key(draft, body)
+        case c.KeepTokenKey() | c.NoteTokenUse():
+            return trust.update_tokens(draft, body)
         case c.RemoveToken() | RevokeTokens():
             return trust.remove_tokens(draft, body)
         case c.InstallGossipKey() | c.UseGossipKey() | c.RemoveGossipKey():

@@ -253,6 +253,7 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.RemoveToken, ids),
         notify_bodies(),
         st.builds(RevokeTokens, st.tuples(ids)),
+        st.builds(c.NoteTokenUse, st.tuples(ids, ids)),
         st.builds(c.KeepTokenKey, ids, st.sampled_from([b"", b"k" * 32, b"x" * 32])),
         st.builds(c.InstallGossipKey, keys),
         st.builds(c.InstallGossipKey, keys),

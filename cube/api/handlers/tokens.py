@@ -10,7 +10,9 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
 from cube.model import commands
+from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done
+from cube.model.security import token_traces
 from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     RevokeTokens,
@@ -20,7 +22,7 @@ from cube.model.security.trust import (
     secret_hash,
 )
 from cube.model.units import parse_duration_ms
-from cube.model.views.access import TokenChanged, TokenMade, TokenView
+from cube.model.views.access import TokenChanged, TokenMade, TokenRemoved, TokenView
 from cube.model.views.answers import Page
 
 
@@ -40,10 +42,15 @@ class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def list_tokens(call: Call) -> Reply[Page[TokenView]]:
-    """List API tokens, without their secrets."""
-    tokens = call.state.trust.tokens.values()
+    """List the API tokens that have not expired, without their secrets."""
+    tokens = _valid_tokens(call).values()
     page, following = query.sorted_page(tokens, lambda token: token.id, call.query)
     return call.json(Page(tuple(map(_view, page)), following, call.state.index))
+
+
+def _valid_tokens(call: Call) -> dict[str, TokenRecord]:
+    now_ms = call.api.now_ms()
+    return {id_: one for id_, one in call.state.trust.tokens.items() if not one.is_expired(now_ms)}
 
 
 def _view(token: TokenRecord) -> TokenView:
@@ -54,12 +61,13 @@ def _view(token: TokenRecord) -> TokenView:
         created_at=rfc3339(token.created_at_ms),
         expires_at=rfc3339(token.expires_at_ms),
         app=token.app,
+        used_at=rfc3339(token.used_at_ms),
     )
 
 
 async def show_token(call: Call) -> Reply[TokenView]:
     """Show an API token, without its secret."""
-    token = call.state.trust.tokens.get(call.path("name"))
+    token = _valid_tokens(call).get(call.path("name"))
     if token is None:
         raise Problem("not_found", "there is no such token", hint="GET /v1/tokens lists them")
     return call.json(_view(token))
@@ -95,13 +103,40 @@ async def create_token(call: Call) -> Reply[TokenMade]:
     return call.json(view, 201)
 
 
-async def remove_token(call: Call) -> Reply[TokenChanged]:
-    """Remove an API token."""
+async def remove_token(call: Call) -> Reply[TokenRemoved]:
+    """Remove an API token, stop its one-off commands, and list what it changed and could read."""
     data = await read_empty_body(call)
     id_ = call.path("name")
+    if id_ not in call.state.trust.tokens:
+        await call.catch_up()
+    # The record is gone if the token expired long ago or the request is a retry. Assume the worst.
+    unknown = TokenRecord(id=id_, hash=b"", role=TokenRole.OPERATOR)
+    token = call.state.trust.tokens.get(id_, unknown)
     proposed = await call.propose(commands.RemoveToken(id_), data)
     assert isinstance(proposed.outcome, Done), proposed.outcome
-    return call.json(TokenChanged(id_, proposed.outcome.changed, proposed.index))
+    state, actor, now_ms = call.state, f"token:{id_}", call.api.now_ms()
+    tasks = [task for by, task in token_traces.one_offs_by_token(state) if by == id_]
+    join_tokens = (one for one in state.trust.join_tokens if not one.is_expired(now_ms))
+    absent = (NodeStatus.SUSPECT, NodeStatus.DOWN)
+    view = TokenRemoved(
+        id=id_,
+        changed=proposed.outcome.changed,
+        index=proposed.index,
+        stopping=tuple(sorted(task.name for task in tasks if task.desired is not Desired.RUN)),
+        running=tuple(sorted(task.name for task in tasks if task.desired is Desired.RUN)),
+        versions=token_traces.versions_by(state, actor),
+        written=tuple(token_traces.written_by(state, actor)),
+        secrets=tuple(token_traces.readable_secrets(state, token)),
+        jobs=tuple(sorted(job.name for job in token_traces.controlled_jobs(state, token))),
+        tokens=tuple(
+            sorted(one.id for one in _valid_tokens(call).values() if one.made_by == actor)
+        ),
+        join_tokens=tuple(one.id for one in join_tokens if one.made_by == actor),
+        absent_nodes=tuple(
+            sorted(one.name for one in state.nodes.values() if one.status in absent)
+        ),
+    )
+    return call.json(view)
 
 
 async def revoke_tokens(call: Call) -> Reply[TokenChanged]:

@@ -59,7 +59,9 @@ _OPEN_TO_APPS = """
     DELETE /v2/{name}/manifests/{reference}, GET /v2/{name}/blobs/{digest}, HEAD /v2/{name}/blobs/{digest},
     POST /v2/{name}/blobs/uploads/, GET /v2/{name}/blobs/uploads/{upload},
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
-    DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port}
+    DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port},
+    POST /v1/volumes/{volume}/backup, GET /v1/volumes/{volume}/history,
+    GET /v1/volume-operations/{operation}
 """
 APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
 
@@ -138,8 +140,11 @@ def _storage_of(storage: Storage, keys: set[str]) -> Storage:
         failovers=tuple(one for one in storage.failovers if are_own(one.target, one.names)),
         operations=tuple(
             one
-            for one in storage.active()
-            if one.request.kind is OperationKind.FAILOVER
+            for one in storage.operations
+            if (
+                one.request.kind is OperationKind.BACKUP
+                or (one.request.kind is OperationKind.FAILOVER and one.is_active)
+            )
             and are_own(one.request.source, one.request.names)
         ),
     )

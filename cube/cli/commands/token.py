@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 import click
 
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.output import listing, note, out, print_json_result, table
+from cube.cli.exits import clean
+from cube.cli.output import age, listing, note, out, print_json_result, table
+from cube.model.views.access import TokenRemoved
 
 ROLES = ("metrics", "viewer", "deployer", "operator")
 
@@ -57,7 +61,10 @@ def token_create(
 
 @command("ls")
 def token_ls(settings: Settings) -> None:
-    """List tokens, without their secrets."""
+    """List the tokens that have not expired, without their secrets.
+
+    The last use covers all nodes, and is updated every ten minutes.
+    """
     client = settings.client
     tokens = listing(settings, client, "/v1/tokens", client.tokens, "id")
     if tokens is None:
@@ -68,21 +75,54 @@ def token_ls(settings: Settings) -> None:
             f"{t.role} of {t.app}" if t.app else t.role,
             t.created_at or "–",
             t.expires_at or "never",
+            f"{age(t.used_at)} ago" if t.used_at else "–",
             t.description,
         ]
         for t in tokens
     ]
-    table(["ID", "ROLE", "CREATED", "EXPIRES", "DESCRIPTION"], rows)
+    table(["ID", "ROLE", "CREATED", "EXPIRES", "LAST USED", "DESCRIPTION"], rows)
 
 
 @command("rm")
 @click.argument("id_", metavar="ID")
 @yes_option
 def token_rm(settings: Settings, id_: str, yes: bool) -> None:
-    """Remove a token. It becomes invalid at once."""
-    confirm(f"permanently remove token {id_}{settings.at_cluster}", yes=yes)
-    settings.client.remove_token(id_)
+    """Remove a token. It becomes invalid at once, and its sessions and one-off commands end.
+
+    The command lists what the token changed and could read. This also works for a token that has
+    expired.
+    """
+    ends = ["this also stops the one-off commands that it started"]
+    confirm(f"permanently remove token {id_}{settings.at_cluster}", ends, yes=yes)
+    removed = settings.client.remove_token(id_)
+    print_json_result(settings, removed)
     note(f"removed token {id_}")
+    for line in _aftermath(removed):
+        note(clean(line))
+
+
+def _aftermath(removed: TokenRemoved) -> Iterator[str]:
+    """Yield lines that say what the removal ended, and what the operator may have to do."""
+    versions = [f"{job} v{one}" for job, numbers in removed.versions.items() for one in numbers]
+    yield from _lines(
+        ("stopping its one-off commands: {}", removed.stopping),
+        ("its one-off commands keep running; stop each with cube task stop: {}", removed.running),
+        ("these nodes accept it and run its commands until they return: {}", removed.absent_nodes),
+        ("it created tokens that stay valid; see cube token rm: {}", removed.tokens),
+        ("it created join tokens; see cube cluster join-token rm: {}", removed.join_tokens),
+    )
+    if leaked := _lines(
+        ("  review the versions that it deployed (cube job versions JOB): {}", versions),
+        ("  review what it stored: {}", removed.written),
+        ("  replace the secrets that it could read (cube secret set NAME): {}", removed.secrets),
+        ("  replace the passwords in these jobs' variables, and restart them: {}", removed.jobs),
+    ):
+        yield "if the token has leaked:"
+        yield from leaked
+
+
+def _lines(*lists: tuple[str, Sequence[str]]) -> list[str]:
+    return [text.format(", ".join(names)) for text, names in lists if names]
 
 
 for item in (token_create, token_ls, token_rm):

@@ -75,6 +75,7 @@ from cube.model.commands.trust import (
     InitTrust,
     InstallGossipKey,
     KeepTokenKey,
+    NoteTokenUse,
     RemoveGossipKey,
     RemoveJoinToken,
     RemoveToken,
@@ -130,6 +131,7 @@ __all__ = [
     "KeepTokenKey",
     "Noop",
     "NoteExec",
+    "NoteTokenUse",
     "NotifyCommand",
     "OwnSecret",
     "PlannedStop",
@@ -230,6 +232,7 @@ Body = (
     | RemoveJoinToken
     | CreateToken
     | KeepTokenKey
+    | NoteTokenUse
     | RemoveToken
     | RevokeTokens
     | InstallGossipKey

@@ -88,6 +88,12 @@ class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
     key: bytes
 
 
+class NoteTokenUse(msgspec.Struct, frozen=True, tag="token_use"):
+    """A node's report that it has just served requests with these API tokens."""
+
+    ids: tuple[str, ...]
+
+
 class RemoveToken(msgspec.Struct, frozen=True, tag="token_remove"):
     id: str
 

@@ -28,6 +28,7 @@ TOKEN_KEY_BYTES = 32  # size of the Ed25519 key that verifies tickets signed wit
 TOKEN_ID_CHARS = 8  # length of a token id in hex digits; the id is not secret
 # maximum number of API tokens per cluster; tokens are issued to people and pipelines, not to tasks
 TOKENS_MAX = 1_000
+TOKEN_USE_STEP_MS = 600_000  # a token's use is written to the log at most this often
 GOSSIP_KEYS_MAX = 4  # enough for the current key, the next key and the key being retired
 REMOVED_NODES_MAX = 10_000  # same as the limit on nodes (cube.statemachine.handlers.nodes)
 DESCRIPTION_CHARS_MAX = 200
@@ -81,6 +82,8 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     key: bytes = b""
     app: str = ""  # the application that the token is restricted to (see cube.model.security.apps)
+    made_by: str = ""  # actor that created the token, if it is known
+    used_at_ms: int = 0  # the last use, up to TOKEN_USE_STEP_MS too early; 0 if none is known
 
     def __repr__(self) -> str:
         return f"TokenRecord({self.id}, {self.role})"

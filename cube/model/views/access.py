@@ -6,7 +6,10 @@ import msgspec
 
 
 class TokenView(msgspec.Struct, frozen=True, kw_only=True):
-    """An API token without its secret. `expires_at` is null if the token never expires."""
+    """An API token without its secret. `expires_at` is null if the token never expires.
+
+    `used_at` is the last use on any node, up to ten minutes too early, or null if none is known.
+    """
 
     id: str
     role: str
@@ -14,6 +17,7 @@ class TokenView(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str | None
     expires_at: str | None
     app: str = ""
+    used_at: str | None = None
 
 
 class TokenMade(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +38,23 @@ class TokenChanged(msgspec.Struct, frozen=True):
     id: str
     changed: bool
     index: int
+
+
+class TokenRemoved(msgspec.Struct, frozen=True, kw_only=True):
+    """A removed API token, with what to review and replace if it has leaked."""
+
+    id: str
+    changed: bool
+    index: int
+    stopping: tuple[str, ...] = ()  # its one-off commands that are being stopped
+    running: tuple[str, ...] = ()  # those that continue, until all nodes have been upgraded
+    versions: dict[str, tuple[int, ...]] = {}  # the versions that it deployed, by job
+    written: tuple[str, ...] = ()  # the secrets, configs and images that it stored, as KIND=NAME
+    secrets: tuple[str, ...] = ()  # the secrets that it could read
+    jobs: tuple[str, ...] = ()  # the jobs whose variables and data it could read
+    tokens: tuple[str, ...] = ()  # the API tokens that it created, which stay valid
+    join_tokens: tuple[str, ...] = ()  # likewise
+    absent_nodes: tuple[str, ...] = ()  # nodes that learn of the removal only when they return
 
 
 class JoinTokenView(msgspec.Struct, frozen=True, kw_only=True):

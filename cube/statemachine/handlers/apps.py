@@ -22,6 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
+from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -40,7 +41,10 @@ from cube.model.security.apps import (
     split_name,
 )
 from cube.model.security.trust import TokenRole
+from cube.model.storage.operations import OperationKind, StartVolumeOperation, written_names
 from cube.model.units import listed
+from cube.model.volume_claims import records_named, unassigned_copies
+from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
@@ -167,6 +171,12 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
             return [NameKind(body.kind.value).of(body.name)]
         case c.PushImage() | c.RemoveImage():
             return [NameKind.IMAGE.of(body.repository)]
+        case StartVolumeOperation(kind=OperationKind.BACKUP) if draft.level >= TOKENS_LEVEL:
+            # A backup freezes every task that mounts one of the volumes.
+            sets = filter(None, (set_of(draft.base, body.source, name) for name in body.names))
+            jobs = {NameKind.JOB.of(record.job) for one in sets for record in one.records}
+            is_own = jobs <= set(draft.apps.get(app, App()).owned)
+            return [NameKind.VOLUME.of(name) for name in body.names] if is_own else None
         case _:
             return None
 
@@ -282,6 +292,16 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
         for volume in volumes.values():
             if NameKind.JOB.of(volume.job) not in own:
                 taken.update((NameKind.VOLUME.of(volume.name), NameKind.JOB.of(volume.job)))
+    if state.level >= TOKENS_LEVEL:
+        # An operator has imported or restored this data, and decides who gets it.
+        waiting = [data.name for data in unassigned_copies(state)]
+        waiting += (
+            name
+            for operation in state.storage.active()
+            for name in written_names(operation.request)
+            if not records_named(state, name)
+        )
+        taken.update(map(NameKind.VOLUME.of, waiting))
     return [name for name in candidates if name not in taken]
 
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.job import GroupSpec
+from cube.model.levels import TOKENS_LEVEL
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.one_offs import (
+    APP_STOP_TIMEOUT_MS_MAX,
     ONE_OFFS_ACTIVE_MAX,
     ONE_OFFS_KEPT,
     one_off_id,
@@ -16,12 +20,14 @@ from cube.model.one_offs import (
 )
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
+from cube.model.security.token_traces import one_offs_by_token
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task
 from cube.model.units import DURATION_MS_MAX
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import runs, stored
+from cube.statemachine.handlers.apps import actor_app
 from cube.statemachine.handlers.network import task_number
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
@@ -42,7 +48,11 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         return Rejected(RejectReason.INVALID, "the time limit is out of range")
     if job.name == INGRESS_JOB:  # its tasks receive the private keys of all sites
         return Rejected(RejectReason.REFUSED, "the site proxy cannot run one-off commands")
-    spec = one_off_spec(job.spec, body.group, body.command, body.entrypoint, body.time_limit_ms)
+    is_limited = draft.level >= TOKENS_LEVEL and actor_app(draft)
+    stop_ms = APP_STOP_TIMEOUT_MS_MAX if is_limited else DURATION_MS_MAX
+    spec = one_off_spec(
+        job.spec, body.group, body.command, body.entrypoint, body.time_limit_ms, stop_ms
+    )
     refusal = stored.refusal(draft, spec) or _take_volumes(draft, job, group, body)
     if refusal := refusal or _make_room(draft, job):
         return refusal
@@ -136,6 +146,15 @@ def stop_all(draft: Draft, job: Job) -> bool:
     children = one_offs_of(draft.base.jobs.values(), job.id)
     tasks = [task for child in children for task in draft.tasks_of_job(child.id)]
     return any([set_desired(draft, task, Desired.STOP, StopReason.JOB_STOPPED) for task in tasks])
+
+
+def stop_for_tokens(draft: Draft, is_removed: Callable[[str], bool]) -> bool:
+    """Stop the one-offs that the removed tokens started, and return True if any was running."""
+    if draft.level < TOKENS_LEVEL:
+        return False
+    tasks = [task for token_id, task in one_offs_by_token(draft.base) if is_removed(token_id)]
+    tasks.sort(key=lambda task: task.id)  # all nodes must emit the events in the same order
+    return any([set_desired(draft, task, Desired.STOP, StopReason.TASK_STOPPED) for task in tasks])
 
 
 def forget_all(draft: Draft, job: Job) -> None:

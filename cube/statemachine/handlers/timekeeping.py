@@ -68,7 +68,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Stored: ("created_at_ms",),
     StoredVersion: ("created_at_ms",),
     Task: ("created_at_ms", "health_at_ms", "started_at_ms", "finished_at_ms", "state_at_ms"),
-    TokenRecord: ("created_at_ms",),
+    TokenRecord: ("created_at_ms", "used_at_ms"),
     Volume: ("created_at_ms",),
     VolumeData: ("backup_tried_at_ms", "missing_since_ms"),
     VolumeOperation: ("started_at_ms", "step_at_ms"),

@@ -9,6 +9,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
+from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import JoinTokenRecord
 from cube.model.security.trust import (
@@ -29,10 +30,13 @@ from cube.model.security.trust import (
 )
 from cube.statemachine.actors import announce, change_trust
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, rotation
+from cube.statemachine.handlers import apps, one_offs, rotation
 
 # maximum lifetime of an expiring token; a token that must last longer should use "never"
 LIFETIME_MS_MAX = 10 * 365 * 86_400_000
+# An expired token is neither listed nor counted, but the last ones keep their records. Removing such
+# a token can then still say what it could read, and a clock that jumps ahead deletes nothing.
+EXPIRED_KEPT = 100
 
 
 def init(draft: Draft, body: c.InitTrust) -> Outcome:
@@ -95,7 +99,8 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
         return _invalid("a token's lifetime is above zero and at most ten years")
     if body.id in draft.trust.tokens:
         return Rejected(RejectReason.REFUSED, f"there is a token {body.id} already")
-    if len(draft.trust.tokens) >= TOKENS_MAX:
+    others = _pruned(draft)
+    if len(others) >= TOKENS_MAX:
         return Rejected(RejectReason.LIMIT, f"the cluster has {TOKENS_MAX} tokens, its limit")
     token = TokenRecord(
         id=body.id,
@@ -106,19 +111,45 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
         description=body.description,
         key=body.key,
         app=body.app,
+        made_by=draft.actor if draft.level >= TOKENS_LEVEL else "",
     )
     error = _token_error(token)
     if error:
         return _invalid(error)
     if body.app and (refusal := apps.register(draft, body.app, body.role)):
         return refusal
-    change_trust(
-        draft, "token_created", token.id, token.role, tokens={**draft.trust.tokens, token.id: token}
-    )
+    change_trust(draft, "token_created", token.id, token.role, tokens={**others, token.id: token})
     return Done()
 
 
-def keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
+def _pruned(draft: Draft) -> dict[str, TokenRecord]:
+    """Return the tokens without the oldest expired ones, or without any if the table is full."""
+    tokens = draft.trust.tokens
+    if draft.level < TOKENS_LEVEL:
+        return tokens
+    expired = (token for token in tokens.values() if token.is_expired(draft.now_ms))
+    newest_first = sorted(expired, key=lambda token: (token.expires_at_ms, token.id), reverse=True)
+    deleted = {
+        token.id for token in newest_first[EXPIRED_KEPT if len(tokens) < TOKENS_MAX else 0 :]
+    }
+    return {id_: token for id_, token in tokens.items() if id_ not in deleted}
+
+
+def update_tokens(draft: Draft, body: c.KeepTokenKey | c.NoteTokenUse) -> Outcome:
+    """Store a token's key, or the time at which tokens were used."""
+    if isinstance(body, c.KeepTokenKey):
+        return _keep_token_key(draft, body)
+    tokens = draft.trust.tokens
+    used = {
+        id_: msgspec.structs.replace(tokens[id_], used_at_ms=draft.now_ms)
+        for id_ in body.ids
+        if id_ in tokens
+    }
+    draft.trust = msgspec.structs.replace(draft.trust, tokens=tokens | used)
+    return Done(changed=bool(used))
+
+
+def _keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
     token = draft.trust.tokens.get(body.id)
     if token is None:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
@@ -133,7 +164,10 @@ def keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
 
 
 def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
-    """Remove one API token, or remove all API and join tokens except those listed."""
+    """Remove one API token, or remove all API and join tokens except those listed.
+
+    The one-off commands that the tokens started are stopped.
+    """
     if isinstance(body, c.RemoveToken):
         return _remove_token(draft, body)
     before, keep = draft.trust, set(body.keep)
@@ -148,11 +182,14 @@ def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
         join_token_sealed=b"",
         join_tokens=(),
     )
-    return Done(changed=draft.trust != before)
+    has_stopped = one_offs.stop_for_tokens(draft, lambda id_: id_ not in keep)
+    return Done(changed=has_stopped or draft.trust != before)
 
 
 def _remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
-    if body.id not in draft.trust.tokens:
+    # A one-off can outlive the record of a token that has expired.
+    has_stopped = one_offs.stop_for_tokens(draft, lambda id_: id_ == body.id)
+    if body.id not in draft.trust.tokens and not has_stopped:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
     # Emit the event first, so that it can still name a caller who removes their own token.
     announce(draft, "token_removed", body.id)

@@ -65,7 +65,16 @@ def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> 
     assert secure.cube(*shop, "exec", task["name"], "--", "echo", "hi", at=other).stdout == "hi\n"
     refused = secure.cube(*shop, "exec", foreign_task, "--", "true", at=other, code=None)
     assert "there is no" in refused.stderr
-    secure.cube(*shop, "rm", "--yes", "--detach", "shop", at=other)
+    # Every node shows the token's last use, and its removal ends what it started.
+    wait_for("its use shows", lambda: secure.nodes[0].get(f"/v1/tokens/{created['id']}")["used_at"])
+    group = f"shop/{task['group']}"
+    name = secure.cube(*shop, "task", "run", "-d", group, "--", "sleep", "600").stdout.strip()
+    wait_for("the one-off runs", lambda: other.get(f"/v1/tasks/{name}")["state"] == "running")
+    secure.cube(*shop, "restart", "--detach", "shop", at=other)
+    removed = secure.cube("token", "rm", "--yes", created["id"], at=other).stderr
+    assert name in removed and "shop v1, shop v2" in removed
+    wait_for("the one-off has ended", lambda: other.get(f"/v1/tasks/{name}")["state"] != "running")
+    secure.cube("rm", "--yes", "--detach", "shop", at=other)
 
 
 def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestCluster) -> None:

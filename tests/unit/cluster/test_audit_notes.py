@@ -22,6 +22,7 @@ from cube.cluster.audit_notes import (
     WINDOW_MS,
     AuditNotes,
 )
+from cube.model.commands import NoteTokenUse
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId
@@ -50,6 +51,20 @@ async def running_notes(
 def audit_events(cluster: FakeCluster) -> list[AuditEvent]:
     events = [event for entry in cluster.world.published for event in entry.events]
     return [event for event in events if isinstance(event, AuditEvent)]
+
+
+async def test_token_that_is_used_all_the_time_is_reported_once_in_ten_minutes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = FakeClock()
+    async with running_notes(monkeypatch, clock) as (notes, cluster):
+        for scrape in range(41):
+            notes.note_use("scraper")
+            notes.note_use(f"once-{scrape}")
+            await until(lambda scrape=scrape: len(cluster.proposed) > scrape)  # type: ignore[misc]
+            clock.advance(15_000)
+        uses = [body for body in cluster.proposed if isinstance(body, NoteTokenUse)]
+        assert [number for number, use in enumerate(uses) if "scraper" in use.ids] == [0, 40]
 
 
 async def test_flood_of_writes_produces_a_few_audit_records_and_a_count_of_the_rest(

@@ -75,14 +75,14 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
 }
 FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob
-    StartOneOff PurgeJob
+    StartOneOff PurgeJob StartVolumeOperation
     DeleteJob RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
 NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
-    StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
+    NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown"""

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
+from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
@@ -118,6 +119,19 @@ def test_number_of_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(2):
         machine.do(token(id=f"{number:08x}"))
     assert rejection_reason(machine.do(token())) is RejectReason.LIMIT
+
+
+@pytest.mark.parametrize(("level", "left"), [(4, "00000000 11111111"), (5, "00000000 22222222")])
+def test_expired_token_makes_room_for_a_new_one_once_all_nodes_are_upgraded(
+    monkeypatch: pytest.MonkeyPatch, level: int, left: str
+) -> None:
+    monkeypatch.setattr(trust, "TOKENS_MAX", 2)
+    machine = Machine(state=ClusterState(level=level))
+    machine.do(token(id="00000000"))
+    machine.do(token(id="11111111", lifetime_ms=100))
+    machine.now_ms += 100
+    machine.do(token())
+    assert sorted(machine.state.trust.tokens) == left.split()
 
 
 def test_join_token_can_be_rotated_and_disabled() -> None:

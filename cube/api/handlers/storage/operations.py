@@ -248,6 +248,8 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
         snapshots = await read_snapshots(call, name) if state.settings.volumes.repository else []
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.RESTORE, name, node)
+    if app := call.identity.app:  # the name may have had another owner
+        snapshots = [one for one in snapshots if one.apps.get(name) == app]
     # Other nodes may have a separate volume with the same name. Exclude their history.
     others = {record.node_id for record in records_named(state, name)} - {data.node_id}
     series = {state.storage.data_of(node_id, name).series for node_id in others}

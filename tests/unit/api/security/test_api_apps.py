@@ -22,9 +22,9 @@ CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes, GET /v1/nodes/{node}/a
     GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,
     GET /v1/nodes/{node}/volumes, GET /v1/nodes/{node}/gc, POST /tasks, GET /tasks, DELETE /tasks/{task},
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}, GET /v1/nodes/{node}/volume-space,
-    GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/history, GET /v1/volumes/{volume}/move,
-    GET /v1/volumes/{volume}/restore, POST /v1/volumes/{volume}/backup, GET /v1/volume-operations,
-    GET /v1/volume-operations/{operation}, GET /v1/volumes/{volume}/failover,
+    GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/move,
+    GET /v1/volumes/{volume}/restore, GET /v1/volume-operations,
+    GET /v1/volumes/{volume}/failover,
     GET /v1/volumes/{volume}/import, GET /v1/volumes/{volume}/undo"""
 
 
