@@ -48,7 +48,7 @@ def read_compose(
     first = named[0][0]
     directory = directory_of(first)
     _check_directory([file for file, _ in named])
-    gate = ReadGate(directory)
+    gate = ReadGate(directory, [file for file, _ in named])
     variables = project_environment() | ({PROJECT_VARIABLE: project} if project else {})
     composed = tuple(
         ComposeFile(

@@ -299,7 +299,7 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     # If the file is a symlink, check its target, because the project controls the target even
     # though the user chose the file name. /dev/fd/N is exempt because shells use it for pipes.
     if os.path.islink(path) and not file.startswith(("/dev/", "/proc/self/fd/")):
-        ReadGate(path.parent).check_file(path)
+        ReadGate(path.parent, [file]).check_file(path)
     try:
         with path.open("rb") as opened:
             data = opened.read(JOB_BYTES_MAX + 1)

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from cube.cli.exits import USAGE, CommandError
+
+if TYPE_CHECKING:
+    from cube.cli.files.tracked_files import TrackedFiles
 
 _ALLOWED = "cube.allow_read"
 _TOKEN_VARIABLES = ("CUBE_TOKEN", "CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
@@ -58,13 +64,17 @@ def real_path(path: Path | str) -> Path:
 
 
 class ReadGate:
-    """An access check for every file that is read on behalf of the project in `directory`."""
+    """An access check for every file that is read on behalf of the project in `directory`.
 
-    def __init__(self, directory: Path) -> None:
+    If the project's `files` are all tracked in Git, it may also read the other tracked files.
+    """
+
+    def __init__(self, directory: Path, files: Sequence[str] = ()) -> None:
         from cube.client.contexts import Contexts
         from cube.model.paths import default_data_dir
 
         self._directory = real_path(directory)
+        self._files = files
         self._allowed = [self._directory, *map(real_path, allowed_paths())]
         private = (
             Contexts(os.environ).directory,
@@ -98,10 +108,45 @@ class ReadGate:
             if real.is_relative_to(private) or private.is_relative_to(real):
                 why = f"{private} may hold Cube's credentials, which no project can read"
                 raise CommandError(USAGE, what, why, "use a path that has only the project's files")
-        if not any(real.is_relative_to(allowed) for allowed in self._allowed):
-            why = f"it is outside of the project's directory, {self._directory}"
-            hint = f"add --allow-read {shlex.quote(str(real))} if you trust the project with it"
-            raise CommandError(USAGE, what, why, hint)
+        if self._is_allowed(real):
+            return
+        why = f"it is outside of the project's directory, {self._directory}"
+        if verb == "read" and self._tracked:
+            untracked = self._first_untracked(real, self._tracked)
+            if untracked is None:
+                return
+            subject = "it" if untracked == real else repr(str(untracked))
+            why += f", and {subject} is not tracked in the project's Git repository"
+        hint = f"add --allow-read {shlex.quote(str(real))} if you trust the project with it"
+        raise CommandError(USAGE, what, why, hint)
+
+    def _is_allowed(self, real: Path) -> bool:
+        return any(real.is_relative_to(allowed) for allowed in self._allowed)
+
+    @functools.cached_property
+    def _tracked(self) -> TrackedFiles | None:
+        from cube.cli.files.tracked_files import TrackedFiles
+
+        if not self._files or "-" in self._files:
+            return None
+        tracked = TrackedFiles(self._directory)
+        paths = (real_path(path.parent) / path.name for path in map(Path, self._files))
+        return tracked if all(map(tracked.has, paths)) else None
+
+    def _first_untracked(self, real: Path, tracked: TrackedFiles) -> Path | None:
+        """Return the path, or a part of it, that is neither tracked nor allowed in another way."""
+        pending = [real]
+        while pending:
+            path = pending.pop()
+            if self._is_allowed(path) or tracked.has(path):
+                continue
+            if not tracked.has_files_in(path):
+                return path
+            try:
+                pending += path.iterdir()
+            except OSError:
+                return path
+        return None
 
     def check_file(self, path: Path) -> None:
         """Apply `check`, and also reject FIFOs and devices, which could block forever."""

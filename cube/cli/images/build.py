@@ -58,7 +58,7 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
             raise
     directory = directory_of(files.names[0])
     for build in builds:
-        check_build(build, directory)
+        check_build(build, directory, files.names)
     check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)

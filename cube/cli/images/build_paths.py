@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cube.cli.exits import USAGE, CommandError
@@ -19,9 +19,9 @@ _AWS_FILE_VARIABLES = ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
 LINKS_MAX = 40  # maximum number of symlinks followed in one path, as in Linux
 
 
-def check_build(build: Build, directory: Path) -> None:
-    """Raise CommandError if the build would use a path that the project may not read."""
-    gate = ReadGate(directory)
+def check_build(build: Build, directory: Path, files: Sequence[str] = ()) -> None:
+    """Raise CommandError if the build would use a path that the compose `files` may not read."""
+    gate = ReadGate(directory, files)
     for path in _interpretations(directory, _paths(build)):
         _check_route(path)
         gate.check(path)
