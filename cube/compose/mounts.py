@@ -8,7 +8,7 @@ import stat
 from cube.compose.hostpaths import READ_ALL, mounts_of, settle_parts
 from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
 from cube.compose.tmpfs import long_syntax_mode, read_tmpfs_options
-from cube.model.job import DriverName
+from cube.model.job import TIME_ZONE_FILES, DriverName
 from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 from cube.model.storage.filesystems import PROPAGATIONS
 from cube.model.storage.volumes import plain_path
@@ -271,6 +271,10 @@ def _create_if_missing(
     """Configure a bind mount to create its source directory if that is missing on the node."""
     source = str(mount.get("source"))
     if mount.get("type") != "bind" or mount.get("create"):
+        return
+    if source in TIME_ZONE_FILES:
+        if not mount.get("read_only"):
+            reading.note(path, 'is writable, so it needs allow = ["bind"]; add :ro to avoid that')
         return
     is_system = any(source == top or source.startswith(f"{top}/") for top in _SYSTEM_DIRECTORIES)
     if not is_asked and (mount.get("read_only") or source == "/" or is_system):

@@ -184,6 +184,9 @@ class PortSpec(msgspec.Struct, frozen=True):
         return self.target or self.host or self.publish
 
 
+TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
+
+
 class MountSpec(msgspec.Struct, frozen=True):
     """A volume, directory, tmpfs, secret or config that is mounted into a task.
 
@@ -222,6 +225,12 @@ class MountSpec(msgspec.Struct, frozen=True):
     def is_network(self) -> bool:
         """Return True if the data is on a file server, so that every node sees the same files."""
         return self.type is MountType.FILESYSTEM and self.fs_type in NETWORK_FS_TYPES
+
+    @property
+    def is_time_zone(self) -> bool:
+        """Return True if the mount only reads the host's time zone, which needs no permission."""
+        is_plain = self.type is MountType.BIND and not (self.create or self.options)
+        return is_plain and self.read_only and self.source in TIME_ZONE_FILES
 
     @property
     def is_sticky(self) -> bool:

@@ -79,6 +79,7 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # From then on, tokens record their use and their creator, expired ones are deleted, removal stops
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
+TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a

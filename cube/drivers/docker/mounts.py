@@ -8,6 +8,8 @@ removes it with its container, which leaves the data alone.
 
 from __future__ import annotations
 
+import os
+
 import msgspec
 
 from cube.drivers.docker.labels import NodeLabels, Raw
@@ -46,6 +48,12 @@ def check_subpaths(launch: Launch, api_version: str) -> None:
                 "upgrade this node's engine, or mount the whole volume"
             )
             raise DriverFailed("not_allowed", message, transient=False)
+
+
+def without_missing_time_zone(launch: Launch) -> Launch:
+    """Leave out the mounts of time zone files that this host lacks, as many lack /etc/timezone."""
+    mounts = (one for one in launch.mounts if not one.is_time_zone or os.path.isfile(one.source))
+    return msgspec.structs.replace(launch, mounts=tuple(mounts))
 
 
 def with_secret_options(launch: Launch) -> Launch:

@@ -63,4 +63,6 @@ def is_pullable(job: Job, group: GroupSpec) -> bool:
 def host_paths(group: GroupSpec) -> list[str]:
     """Return the bind-mounted paths that must exist on a node before the group can run there."""
     binds = (one for one in group.mounts if one.type is MountType.BIND and not one.create)
-    return [one.source for one in binds if not is_common_host_path(one.source)]
+    return [
+        one.source for one in binds if not (one.is_time_zone or is_common_host_path(one.source))
+    ]

@@ -176,7 +176,8 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
     mode = docker.network_mode
     is_required = {
         "bind": any(
-            mount.type in (MountType.BIND, MountType.FILESYSTEM) and not mount.is_network
+            mount.type in (MountType.BIND, MountType.FILESYSTEM)
+            and not (mount.is_network or mount.is_time_zone)
             for mount in mounts
         ),
         "cap_add": any(

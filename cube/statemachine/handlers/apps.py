@@ -22,7 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import TOKENS_LEVEL
+from cube.model.levels import TIME_ZONE_LEVEL, TOKENS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -125,10 +125,18 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
     if spec is None or not app:
         return ""
     record = draft.apps[app]
-    others = sorted(set(names_in(spec)).difference(record.owned, record.granted))
+    others = sorted(set(_names_in(draft, spec)).difference(record.owned, record.granted))
     names = [name for name in others if split_name(name)[0] is not NameKind.IMAGE]
     missing = [name for name in names if not record.may_use(name)]
     return not_granted(app, missing) if missing else ""
+
+
+def _names_in(draft: Draft, spec: JobSpec) -> tuple[str, ...]:
+    """Return the names that the spec needs at the cluster's level."""
+    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
+    if draft.level < TIME_ZONE_LEVEL and any(mount.is_time_zone for mount in mounts):
+        return tuple(sorted({*names_in(spec), NameKind.ALLOW.of("bind")}))
+    return names_in(spec)
 
 
 def not_granted(app: str, names: list[str]) -> str:
@@ -207,7 +215,7 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
     `is_assigned` is True if the job and its volumes are being assigned to the application.
     """
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
-    names = [name for name in names_in(job) if not _is_public_image(draft, name)]
+    names = [name for name in _names_in(draft, job) if not _is_public_image(draft, name)]
     if not app:
         return _check_unowned(draft, job, names)
     names = sorted({*names, *_images_by_other_names(draft, draft.apps[app], job)})

@@ -138,6 +138,24 @@ async def test_option_not_allowed_by_node_is_rejected(
     assert rig.containers() == []
 
 
+async def test_time_zone_needs_no_permission_and_is_left_out_if_the_host_lacks_it(
+    rig: DockerRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link, missing = tmp_path / "localtime", tmp_path / "timezone"
+    (tmp_path / "UTC").write_text("TZif")
+    link.symlink_to("UTC")
+    monkeypatch.setattr("cube.model.job.TIME_ZONE_FILES", (str(link), str(missing)))
+    mounts = tuple(
+        MountSpec(MountType.BIND, f"/etc/{path.name}", str(path), read_only=True)
+        for path in (link, missing)
+    )
+    launch = msgspec.structs.replace(rig.launch(new_task_id()), mounts=mounts)
+    await run(rig, launch)
+    [mount] = rig.inspected(launch.task_id)["Mounts"]
+    assert (mount["Destination"], mount["RW"]) == ("/etc/localtime", False)
+    assert not missing.exists()
+
+
 async def test_option_allowed_by_node_is_applied(docker_host: str) -> None:
     settings = DockerSettings(host=docker_host, allow=("bind", "cap_add"))
     rig = DockerRig(docker_host, settings)

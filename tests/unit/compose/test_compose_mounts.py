@@ -59,6 +59,28 @@ def test_local_file_system_needs_bind_and_stays_on_its_node(options: dict[str, s
     assert volumes_of(web) == ("/srv/x",)
 
 
+ZONE = {"type": "bind", "source": "/etc/timezone", "target": "/a", "read_only": True}
+
+
+@pytest.mark.parametrize(
+    ("volume", "needed"),
+    [
+        ("/etc/localtime:/etc/localtime:ro", ()),
+        ("/etc/timezone:/etc/TZ:ro", ()),
+        (ZONE | {"bind": {"create_host_path": True}}, ()),
+        ("/etc/localtime:/etc/localtime", ("bind",)),
+        ("/etc/localtime:/a:ro,rshared", ("bind",)),
+        ("/etc/localtime/../shadow:/a:ro", ("bind",)),
+        ("/etc/localtime.d:/a:ro", ("bind",)),
+        ("/etc/shadow:/etc/localtime:ro", ("bind",)),
+        (ZONE | {"volume": {"subpath": "a"}}, ("bind",)),
+    ],
+)
+def test_only_reading_the_time_zone_needs_no_bind(volume: object, needed: tuple[str, ...]) -> None:
+    web = composed({"services": {"web": {"image": "a", "volumes": [volume]}}}).spec.groups["web"]
+    assert required_privileges(web.docker, web.mounts) == needed
+
+
 @pytest.mark.parametrize(
     "login", ["password=hunter2", "pass=hun,,ter2", "pass2=hunter2", "user=ann%hunter2"]
 )

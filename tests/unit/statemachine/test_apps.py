@@ -57,8 +57,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
     ),
     s.PortSpec: ("host publish count protocol", "target address"),
     s.MountSpec: (
-        "type source fs_type options options_secret",
-        "target read_only size_bytes mode uid gid exec shared create copy_to no_copy subpath",
+        "type source fs_type options options_secret read_only create",
+        "target size_bytes mode uid gid exec shared copy_to no_copy subpath",
     ),
     s.CheckSpec: (
         "",
@@ -123,6 +123,17 @@ def test_every_spec_field_and_command_is_classified_for_application_isolation() 
         assert set(struct.__struct_fields__) == set(" ".join(lists).split())
     commands = {command_type.__name__ for command_type in get_args(c.Body)}
     assert commands == {*FOR_APPS.split(), *NOT_FOR_APPS.split()}
+
+
+@pytest.mark.parametrize(
+    ("level", "read_only", "is_allowed"), [(5, True, True), (5, False, False), (4, True, False)]
+)
+def test_application_may_read_the_time_zone_once_all_nodes_agree(
+    machine: Machine, level: int, read_only: bool, is_allowed: bool
+) -> None:
+    machine.state = msgspec.structs.replace(machine.state, level=level)
+    mount = s.MountSpec(s.MountType.BIND, "/etc/localtime", "/etc/localtime", read_only)
+    assert is_forbidden(machine.do(submit("shop", mounts=(mount,)), actor=SHOP)) != is_allowed
 
 
 def test_app_token_can_create_and_change_resources_of_its_application(machine: Machine) -> None:

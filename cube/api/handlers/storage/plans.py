@@ -429,7 +429,8 @@ def bind_mount_warnings(
         if job is None or group is None:
             continue
         for mount in group.mounts:
-            is_directory = mount.type is MountType.BIND and not is_common_host_path(mount.source)
+            is_common = mount.is_time_zone or is_common_host_path(mount.source)
+            is_directory = mount.type is MountType.BIND and not is_common
             if not is_directory and not (mount.type is MountType.FILESYSTEM and mount.is_sticky):
                 continue
             if mount.is_sticky:  # such a directory rules out a move

@@ -13,7 +13,11 @@ import msgspec
 
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import NodeLabels, Raw
-from cube.drivers.docker.mounts import check_subpaths, with_secret_options
+from cube.drivers.docker.mounts import (
+    check_subpaths,
+    with_secret_options,
+    without_missing_time_zone,
+)
 from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
@@ -53,7 +57,7 @@ class FileMounts:
             await self._check_image(engine, launch, image)
         if any(mount.subpath for mount in launch.mounts):
             check_subpaths(launch, (await engine.facts())["api_version"])
-        launch = with_secret_options(launch)
+        launch = with_secret_options(without_missing_time_zone(launch))
         owner = await self._owner(engine, launch, image)
         is_prepared = any(is_file_volume(one) or has_own_owner(one) for one in launch.mounts)
         if is_prepared or any(file.copy_to for file in launch.files):
