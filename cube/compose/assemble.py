@@ -81,7 +81,7 @@ class Assembly:
         return self._tree(_Project(files, "", self._reading.inputs.variables, chain))
 
     def _tree(self, project: _Project) -> YamlNode | None:
-        interpolation = Interpolation(self._errors, project.variables)
+        interpolation = Interpolation(self._errors, project.variables, self._reading.assumed)
         sources: dict[str, Source | None] = {}
 
         def opened(requested: YamlNode, requester: Source) -> Source | None:

@@ -34,6 +34,7 @@ def read_dotenv(
     earlier: Mapping[str, str] | None = None,
     is_raw: bool = False,
     note: Callable[[str, str], None] | None = None,
+    assumed: dict[str, str] | None = None,
 ) -> dict[str, str | None]:
     """Parse a dotenv file and return its values by name.
 
@@ -41,7 +42,7 @@ def read_dotenv(
     environment. Values that are not single-quoted may refer to `variables`, to earlier lines and to
     the values of `earlier` files, in this order of precedence. With `is_raw` (format: raw), each
     value is the rest of its line, verbatim. Errors are reported at `path:line`, and so are unset
-    variables, through `note`.
+    variables, through `note`. `assumed` is passed to Interpolation.
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
@@ -54,7 +55,7 @@ def read_dotenv(
         return variables_read
     assigned = dict(earlier or {})
     known = ChainMap(dict(variables or {}), assigned)
-    interpolation = Interpolation(errors, known)
+    interpolation = Interpolation(errors, known, assumed)
     number = 0
     while number < len(lines):
         line, location = lines[number].lstrip(), f"{path}:{number + 1}"
@@ -70,6 +71,8 @@ def read_dotenv(
             text = line[match.end(2) :]
         if separator is None:
             variables_read[name] = known.get(name)
+            if assumed is not None and name not in known:
+                assumed.setdefault(name, f"{location} is left out")
             continue
         if text[:1] in ("'", '"') and not is_raw:
             value, number = _quoted(lines, number, text, location, errors)

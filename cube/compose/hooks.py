@@ -55,11 +55,12 @@ def read_hooks(section: ComposeSection, group: GroupDraft) -> None:
 def _common_keys(hook: ComposeSection) -> dict[str, object]:
     """Return the keys that all kinds of hook have, under their job file names."""
     variables = hook.reading.inputs.variables or {}
-    env = {
-        name: variables[name] if value is None else value
-        for name, value in (hook.pairs("environment") or {}).items()
-        if value is not None or name in variables
-    }
+    env = {}
+    for name, value in (hook.pairs("environment") or {}).items():
+        if value is not None or name in variables:
+            env[name] = variables[name] if value is None else value
+        else:
+            hook.reading.assumed.setdefault(name, f"it is left out of {hook.at('environment')}")
     keys = {
         "command": hook.argv("command"),
         "user": hook.text("user"),

@@ -40,10 +40,17 @@ class Interpolation:
 
     `variables` is None if there is no environment, as in the API. Unset variables expand to an
     empty string. `unset` maps each unset variable to the paths of the values that use it.
+    `assumed` is filled as described for Composed.assumed.
     """
 
-    def __init__(self, errors: Errors, variables: Mapping[str, str] | None) -> None:
+    def __init__(
+        self,
+        errors: Errors,
+        variables: Mapping[str, str] | None,
+        assumed: dict[str, str] | None = None,
+    ) -> None:
         self._errors = errors
+        self._assumed = {} if assumed is None else assumed
         self._variables = variables
         self._chars = 0
         self.unset: dict[str, list[str]] = {}
@@ -135,6 +142,8 @@ class Interpolation:
     def _apply_operator(self, path: str, name: str, operator: str, operand: str, depth: int) -> str:
         value = (self._variables or {}).get(name)
         is_set = value is not None and not (operator.startswith(":") and value == "")
+        if value is None or (not is_set and operator == ":-" and operand):
+            self._assumed.setdefault(name, f"{path} uses the file's default")
         match operator[-1]:
             case "-":
                 return str(value) if is_set else self._substitute(path, operand, depth + 1)
@@ -152,10 +161,11 @@ class Interpolation:
         if self._variables is None:
             raise _InterpolationError(
                 f"{name} is not set: the API has no environment",
-                f"write ${{{name}:-default}}, or let `cube run` read the file",
+                "send the variables with the file, or let `cube run` read it",
             )
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)
+            self._assumed.setdefault(name, f"it is empty in {path}")
         return self._variables.get(name, "")
 
 

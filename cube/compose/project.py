@@ -38,6 +38,7 @@ from cube.model.storage.stored_values import StoredKind
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
 MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount
 PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
+PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
 
@@ -60,6 +61,8 @@ class Composed(msgspec.Struct, frozen=True):
     # maps each group with converted sites to the ports that it has without them
     routed: dict[str, dict[str, PortSpec]] = {}
     project: str = ""  # the name that Docker Compose has for it
+    # maps each variable that the files use, but that has no value, to the consequence
+    assumed: dict[str, str] = {}
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -96,7 +99,8 @@ def parse_project(
     assert files
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
-    inputs, unset = _with_dotenv(inputs)
+    assumed: dict[str, str] = {}
+    inputs, unset = _with_dotenv(inputs, assumed)
     reading, tree = _assemble(files, inputs)
     if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
         # As in Docker Compose, the files can refer to COMPOSE_PROJECT_NAME no matter how the
@@ -138,6 +142,7 @@ def parse_project(
         tuple(reading.conversions),
         routed,
         project,
+        assumed | reading.assumed,
     )
 
 
@@ -161,7 +166,9 @@ def _texts(files: tuple[ComposeFile, ...], inputs: ProjectInputs) -> list[bytes]
     return [*(file.data for file in files), *filter(None, inputs.files.values())]
 
 
-def _with_dotenv(inputs: ProjectInputs) -> tuple[ProjectInputs, list[tuple[str, str]]]:
+def _with_dotenv(
+    inputs: ProjectInputs, assumed: dict[str, str]
+) -> tuple[ProjectInputs, list[tuple[str, str]]]:
     """Return the inputs with the variables from `.env`, and notes on its unset variables.
 
     The environment takes precedence over the file.
@@ -172,7 +179,12 @@ def _with_dotenv(inputs: ProjectInputs) -> tuple[ProjectInputs, list[tuple[str, 
         return inputs, unset
     reading = Reading(inputs)
     found = read_dotenv(
-        DOTENV, data, inputs.variables, reading.errors, note=lambda *note: unset.append(note)
+        DOTENV,
+        data,
+        inputs.variables,
+        reading.errors,
+        note=lambda *note: unset.append(note),
+        assumed=assumed,
     )
     reading.errors.raise_if_any()
     below = {name: value for name, value in found.items() if value is not None}
@@ -293,7 +305,7 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
     """Return the names of the services that the active profiles enable."""
     requested = reading.inputs.profiles
     if not requested:
-        text = (reading.inputs.variables or {}).get("COMPOSE_PROFILES", "")
+        text = (reading.inputs.variables or {}).get(PROFILES_VARIABLE, "")
         requested = tuple(profile.strip() for profile in text.split(","))
     active = set(requested)
     known: dict[str, None] = {}
@@ -308,6 +320,8 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
                 profile_names = _format_profiles(profiles)
                 problem = f"is left out: none of its profiles ({profile_names}) is active"
                 reading.note(path, problem, Weight.QUIET)
+                if PROFILES_VARIABLE not in (reading.inputs.variables or {}):
+                    reading.assumed.setdefault(PROFILES_VARIABLE, f"{path} is left out")
                 continue
         active_services.append(name)
     for profile in requested:

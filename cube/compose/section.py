@@ -59,6 +59,7 @@ class Reading:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
+        self.assumed: dict[str, str] = {}  # see Composed.assumed
         self.conversions: list[str] = []  # see Composed.conversions
         self.services: dict[str, tuple[str, object]] = {}  # the path and tree of every service
         self.groups: dict[str, str] = {}  # maps each active service to its group
@@ -139,6 +140,8 @@ class Reading:
     def file(self, path: str, named_at: str, *, required: bool = True) -> bytes | None:
         """Return the contents of a referenced file, or None if it is missing or not read yet."""
         if not self.inputs.directory:
+            if (sent := self.inputs.files.get(path.removeprefix("./"))) is not None:
+                return sent  # a request may include `.env`
             self.errors.add(
                 named_at, "names a file, and the API reads none", "let `cube run` read the file"
             )

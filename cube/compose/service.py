@@ -129,7 +129,14 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
         if data is None:
             continue
         found = read_dotenv(
-            file, data, variables, reading.errors, earlier=env, is_raw=is_raw, note=reading.note
+            file,
+            data,
+            variables,
+            reading.errors,
+            earlier=env,
+            is_raw=is_raw,
+            note=reading.note,
+            assumed=reading.assumed,
         )
         for name, value in found.items():
             if value is not None:
@@ -151,6 +158,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             env[name] = reading.inputs.variables[name]
         else:
             env.pop(name, None)
+            reading.assumed.setdefault(name, f"{origins[name]} is left out")
     for name, text in env.items():
         reading.put(("groups", group.name, "env", name), text, origins[name])
 

@@ -93,6 +93,53 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         assert list(world.state.stored) == ["config/wiki_motd"]
 
 
+PANEL = """name: panel
+services:
+  web:
+    image: nginx:${TAG}
+    # ${COMMENTED}
+    environment: ["PASSWORD=${PASSWORD:-admin}", "LEVEL=${LEVEL:-info}", "SHELL_SEES=$$HOME", REGION]
+"""
+
+
+@pytest.mark.promise("P1")
+async def test_deploy_page_takes_variables_and_asks_before_it_uses_a_default(
+    tmp_path: Path,
+) -> None:
+    world = sample.calm()
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/deploy")
+        fields, unset = (
+            page.get_by_role("group", name="Variables"),
+            page.get_by_label("Variables without"),
+        )
+        show, deploy = (
+            page.get_by_role("button", name=n) for n in ("Show the plan", "Deploy panel")
+        )
+        await page.get_by_label("Compose file or job file").fill(PANEL)
+        await expect(fields.locator("label")).to_have_text(["TAG", "PASSWORD", "LEVEL"])
+        await fields.get_by_label("TAG").fill("2")
+        await show.click()
+        await expect(unset.get_by_role("listitem")).to_contain_text(["PASSWORD", "LEVEL", "REGION"])
+        await expect(deploy).to_be_disabled()
+        await page.get_by_label("Deploy without these variables").check()
+        await fields.get_by_label("REGION").fill("eu")
+        await page.get_by_label("Contents of .env").fill("PASSWORD='long $ecret'\nTAG=1")
+        await show.click()
+        await expect(unset.get_by_role("listitem")).to_have_text(
+            [re.compile("^LEVEL has no value")]
+        )
+        await expect(deploy).to_be_disabled()
+        await page.get_by_label("Deploy without these variables").check()
+        await deploy.click()
+        await expect_headline(page, "panel")
+        job = world.state.job_named("panel")
+        assert job is not None
+        web = job.spec.groups["web"]
+        env = {"PASSWORD": "long $ecret", "LEVEL": "info", "SHELL_SEES": "$HOME", "REGION": "eu"}
+        assert (web.image, web.env) == ("nginx:2", env)
+
+
 async def test_new_tab_gets_the_token_only_from_an_open_tab_of_the_same_origin(
     tmp_path: Path,
 ) -> None:

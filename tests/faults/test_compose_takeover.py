@@ -156,7 +156,8 @@ def test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged(
     assert "/unused" not in refusal
     with contextlib.closing(cluster.agents[0].connection(60)) as connection:
         headers = {"Content-Type": "application/yaml"}
-        answer = connection.ask("POST", "/v1/jobs?project=my_oldshop", EVERY_KIND.encode(), headers)
+        path = "/v1/jobs?project=my_oldshop&accept_defaults=true"
+        answer = connection.ask("POST", path, EVERY_KIND.encode(), headers)
     assert (answer[0], "would start empty" in answer[1]["detail"]) == (409, True)
     assert json.loads(project.cube("volume", "ls", "-o", "json"))["items"] == []
 

@@ -99,6 +99,10 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         enum_list_schema(LIST_FORMATS),
     ),
     "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
+    "accept_defaults": (
+        "Submit a compose file although some of its variables have no value.",
+        _FLAG,
+    ),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
     "jobs.format": (
         "`compose`: the job was written as a compose file.",

@@ -91,6 +91,9 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     cluster_images: tuple[str, ...] = ()
     # what submitting would discard, and so the reasons to ask the user first
     losses: tuple[str, ...] = ()
+    # maps each variable of a compose file that has no value to its line in `losses`; send the
+    # values, or `accept_defaults`
+    unset_variables: dict[str, str] = {}
     # the volumes from Docker Compose that the job would take over; send them as `adopt`
     adopts: tuple[str, ...] = ()
     # some hosts without which the job would stay down

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from cube.api import query, render
 from cube.api.bodies import (
     check_media_type,
+    decode_json,
     media_type,
     read_body,
     read_empty_body,
@@ -27,6 +28,7 @@ from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
+from cube.compose.assemble import DOTENV
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
 from cube.compose.surroundings import ProjectInputs
@@ -44,6 +46,7 @@ from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, owner_of
+from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
@@ -58,8 +61,20 @@ from cube.sites.core.proxy_config import owners as site_owners
 TASKS_PER_YIELD = 10_000
 TOML = "application/toml"
 COMPOSE = "compose"
-BODY: dict[str, object] = {JSON: JobTree, TOML: str, "application/yaml": str}
-_YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml")
+PROJECT = "application/vnd.cube.compose+json"
+_YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml", PROJECT)
+NAMED_MAX = 10  # maximum number of variables named in a message
+
+
+class ProjectBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A compose file with its variables. `dotenv` is the text of `.env`, which `variables` override."""
+
+    compose: str
+    variables: dict[str, str] = {}
+    dotenv: str = ""
+
+
+BODY: dict[str, object] = {JSON: JobTree, TOML: str, "application/yaml": str, PROJECT: ProjectBody}
 
 
 class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -122,7 +137,14 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     """
     expected = call.expected_version()
     format_, origin = _format(call), origin_of(call)
-    spec, data, notes, edited, project = await read_job(call)
+    spec, data, notes, edited, project, unset = await read_job(call)
+    if unset and not query.flag(call.query, "accept_defaults"):
+        raise Problem(
+            "refused",
+            f"the file uses variables that have no value: {listed(list(unset), NAMED_MAX)}",
+            hint=f"send them with the file as {PROJECT}, or repeat with accept_defaults=true",
+        )
+    notes = (*unset.values(), *notes)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
     # An edit is based on the job's newest version, so keep that version's format and origin.
@@ -165,13 +187,13 @@ def _format(call: Call) -> str:
 
 async def validate_job(call: Call) -> Reply[JobValid]:
     """Check a job without submitting it, and return it with every default filled in."""
-    spec, _, notes, _, _ = await read_job(call)
+    spec, _, notes, _, _, unset = await read_job(call)
     return call.json(
         JobValid(
             valid=True,
             name=spec.name,
             spec=render_spec(spec),
-            warnings=notes,
+            warnings=(*unset.values(), *notes),
         )
     )
 
@@ -182,6 +204,7 @@ class _ReadJob(NamedTuple):
     notes: tuple[str, ...]
     edited: _Edited | None = None
     project: str = ""  # Docker Compose's name for the project, if the job comes from a compose file
+    unset: Mapping[str, str] = {}  # see JobPlanView.unset_variables
 
 
 class _Edited(NamedTuple):
@@ -209,16 +232,17 @@ async def read_job(call: Call) -> _ReadJob:
     kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
 
     def read() -> _ReadJob:
-        spec, notes, project = _job_of(call, kind, data, state)
+        found = _job_of(call, kind, data, state)
+        spec = found.spec
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
             named = {group.image for group in newest.spec.groups.values()}
             same = tuple(sorted(named - {"", call.query.get("image", "")}))
-            return _ReadJob(spec, data, notes, _Edited(newest, edits, same))
+            return found._replace(edited=_Edited(newest, edits, same), project="")
         known = state.job_named(spec.name)
         lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
-        return _ReadJob(spec, data, (*lost, *notes), project=project)
+        return found._replace(notes=(*lost, *found.notes))
 
     return await call.in_thread(read, len(data))
 
@@ -231,17 +255,26 @@ def _site_rights(call: Call, job: str) -> SiteRights:
     return SiteRights(owners, may_share, app, state.apps.get(app, App()))
 
 
-def _job_of(
-    call: Call, kind: str, data: bytes, state: ClusterState
-) -> tuple[JobSpec, tuple[str, ...], str]:
-    project = call.query.get("project", "")
+def _composed(kind: str, data: bytes, project: str) -> Composed:
+    inputs = ProjectInputs(project=project)
+    if kind == PROJECT:
+        body = decode_json(data, ProjectBody)
+        files = {DOTENV: body.dotenv.encode()} if body.dotenv else {}
+        inputs = ProjectInputs(project=project, variables=body.variables, files=files)
+        data = body.compose.encode()
+    composed = parse_compose(data, inputs)
+    assert isinstance(composed, Composed), "without a directory no files are wanted"
+    return composed
+
+
+def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob:
+    project, assumed = call.query.get("project", ""), {}
     if kind in _YAML:
-        composed = parse_compose(data, ProjectInputs(project=project))
-        assert isinstance(composed, Composed), "without a directory no files are wanted"
+        composed = _composed(kind, data, project)
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, _site_rights(call, composed.spec.name))
         spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
-        project = composed.project
+        project, assumed = composed.project, composed.assumed
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
@@ -255,7 +288,8 @@ def _job_of(
         *service_address.warnings(state, spec),
         *images.warnings(state, spec),
     )
-    return spec, notes, project
+    unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
+    return _ReadJob(spec, data, notes, project=project, unset=unset)
 
 
 async def _read_text(call: Call) -> bytes:

@@ -61,7 +61,7 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited, project = await read_job(call)
+    spec, _, notes, edited, project, unset = await read_job(call)
     same = () if edited is None else edited.same_images
     resolved = await tags.ask(call, spec, same)
     data = await adoption.find_compose_data(call, spec, project)
@@ -81,12 +81,14 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
-    lost = () if edited is not None else _losses(call, spec)
+    lost = (*unset.values(), *(() if edited is not None else _losses(call, spec)))
     risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
         plan = _job_plan(state, spec, notes, lost, found)
-        return msgspec.structs.replace(plan, adopts=data.names, risks=risks)
+        return msgspec.structs.replace(
+            plan, adopts=data.names, risks=risks, unset_variables=dict(unset)
+        )
 
     return await _dry_run_reply(call, state, command, view)
 

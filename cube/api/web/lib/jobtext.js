@@ -10,3 +10,9 @@ export function mediaTypeOf(text) {
 
 // Return [{ path, before, after }], as `diff` does.
 export const changesOf = (plan) => plan.changes.flatMap(({ path, old, new: fresh }) => diff({ [path]: old ?? undefined }, { [path]: fresh ?? undefined }));
+
+// Return the names of the variables that a compose file substitutes, ignoring `$$` and lines that are comments.
+export function variablesOf(text) {
+  const uses = text.replace(/^[ \t]*#.*$/gm, "").matchAll(/\$(?:\$|\{?([A-Za-z_]\w*))/g);
+  return [...new Set([...uses].map(([, name]) => name).filter(Boolean))];
+}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from importlib.resources import files
 from typing import Any
 
@@ -11,7 +12,11 @@ from tests.fakes.served import Served, read, served
 
 Json = Any
 
-EXAMPLE = (files("cube") / "examples" / "compose.yaml").read_bytes()
+EXAMPLE = (
+    (files("cube") / "examples" / "compose.yaml")
+    .read_bytes()
+    .replace(b"${GREETING:-hello}", b"hello")
+)
 BUILT = EXAMPLE.replace(b"  web:\n", b"  web:\n    cpuset: 0-1\n")
 YAML = {"Content-Type": "application/yaml; charset=utf-8"}
 
@@ -43,6 +48,79 @@ async def test_validating_or_planning_a_compose_file_does_not_change_the_state()
         assert planned["warnings"] == found["warnings"]
         assert set(planned["groups"]) == {"db", "web"}
         assert api.world.state is before
+
+
+async def post_project(api: Served, path: str, status: int, **body: object) -> Json:
+    headers = {"Content-Type": "application/vnd.cube.compose+json"}
+    async with api.client.post(path, data=json.dumps(body), headers=headers) as response:
+        return await read(response, status)
+
+
+def panel(keys: str) -> str:
+    return f"name: panel\nservices:\n  db: {{image: db}}\n  web: {{image: web, {keys}}}\n"
+
+
+@pytest.mark.promise("P1")
+@pytest.mark.parametrize(
+    ("keys", "names"),
+    [
+        ("command: ['${A:-admin}']", "A"),
+        ("command: ['${A-admin}']", "A"),
+        ("labels: ['login=${A:-}']", "A"),
+        ("command: [run, '${A:+--login}']", "A"),
+        ("command: [run, '${A+--login}']", "A"),
+        ("command: ['${A:-${B:-admin}}']", "A B"),
+        ("post_start: [{command: x, environment: [A]}]", "A"),
+        ("profiles: [web]", "COMPOSE_PROFILES"),
+    ],
+)
+async def test_variable_without_a_value_needs_a_confirmation(keys: str, names: str) -> None:
+    text, values = panel(keys), dict.fromkeys(names.split(), "web")
+    async with served() as api:
+        plan = await post(api, "/v1/jobs/plan", 200, text.encode())
+        assert (
+            list(plan["unset_variables"])
+            == [line.split()[0] for line in plan["losses"]]
+            == list(values)
+        )
+        assert ", ".join(values) in (await post(api, "/v1/jobs", 409, text.encode()))["detail"]
+        await post_project(api, "/v1/jobs", 409, compose=text)
+        assert api.world.state.job_named("panel") is None
+        await post(api, "/v1/jobs?accept_defaults=true", 201, text.encode())
+        assert (await post_project(api, "/v1/jobs", 200, compose=text, variables=values))["changed"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "dotenv", "status"),
+    [
+        ("environment: [A]", "", 409),
+        ("command: [run, 'x$A']", "", 409),
+        ("command: ['${A:-admin}']", "A=", 409),
+        ("command: [run, 'x${A:-}']", "A=", 201),
+        ("command: ['$A']", "A=${B:-admin}", 409),
+        ("env_file: .env", "A", 409),
+        ("command: ['$${A:-admin}']", "", 201),
+        ("command: ['${A:?}']", "", 422),
+        ("env_file: [{path: .env, required: false}]", "", 422),
+        ("env_file: [{path: other.env, required: false}]", "A=1", 422),
+        ("env_file: /etc/passwd", "A=1", 422),
+        ("command: ['$A']", "not an assignment", 422),
+    ],
+)
+async def test_file_with_variables_is_accepted_only_if_nothing_is_missing(
+    keys: str, dotenv: str, status: int
+) -> None:
+    async with served() as api:
+        await post_project(api, "/v1/jobs", status, compose=panel(keys), dotenv=dotenv)
+
+
+async def test_variables_override_dotenv_which_also_serves_as_an_env_file() -> None:
+    text = panel("env_file: ./.env, command: ['$A', '$B'], environment: [C]")
+    async with served() as api:
+        sent = {"variables": {"B": "b2", "C": "c$"}, "dotenv": "A='a $1'\nB=b1"}
+        found = await post_project(api, "/v1/jobs/validate", 200, compose=text, **sent)
+        web = found["spec"]["groups"]["web"]
+        assert (web["command"], web["env"]) == (["a $1", "b2"], {"A": "a $1", "B": "b1", "C": "c$"})
 
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/validate", "/v1/jobs/plan"])
