@@ -18,6 +18,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
+from cube.model.network import exposure
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
@@ -119,7 +120,7 @@ def name_of(state: ClusterState, actor: str) -> str:
     return "" if token is None else token.description
 
 
-def version_view(state: ClusterState, version: JobVersion) -> JobVersionView:
+def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersionView:
     return JobVersionView(
         version.version,
         rfc3339(version.created_at_ms),
@@ -130,6 +131,7 @@ def version_view(state: ClusterState, version: JobVersion) -> JobVersionView:
         version.reason,
         version.digests,
         name_of(state, version.actor),
+        tuple(exposure.notices(job.spec, version.spec, state.level)),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import cast
 
 import msgspec
@@ -17,28 +17,36 @@ from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import task_address
-from cube.model.network.ingress import is_private_port
+from cube.model.network.exposure import public_ports_of
+from cube.model.parsing.addresses import is_loopback
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.model.views.tasks import HistoryView, TaskPortView, TaskView
 
 UNPLACED_REASON = "unplaced"
 
 
-def _bound_address(task: Task, group: GroupSpec | None, port: TaskPort) -> str | None:
+def _bound_address(task: Task, public: Container[str], port: TaskPort) -> str | None:
     """Return the specific address that a task's port is bound to, or None if there is none.
 
     A host port that other hosts cannot reach is bound to the loopback address.
     """
-    if task.number and group is not None and is_private_port(group, port.name):
+    if task.number and port.name not in public and not is_loopback(port.address):
         return "127.0.0.1"
     return port.address or None
 
 
-def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: str = "") -> TaskView:
+def task_view(
+    task: Task,
+    node: Node | None,
+    group: GroupSpec | None,
+    range_: str = "",
+    public: Container[str] = (),
+) -> TaskView:
     """Return the view of a task.
 
     `node` is None if the node has been removed, and `group` is None if the task's job version is no
-    longer stored. `range_` is the address range of the task network.
+    longer stored. `range_` is the address range of the task network, and `public` names the task's
+    public host ports.
     """
     return TaskView(
         id=task.id,
@@ -61,7 +69,7 @@ def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: st
         ip=task_ip(task, node, range_),
         ports={
             port.name: TaskPortView(
-                port.host, port.target, port.protocol.value, _bound_address(task, group, port)
+                port.host, port.target, port.protocol.value, _bound_address(task, public, port)
             )
             for port in task.ports
         },
@@ -163,17 +171,24 @@ class RenderedTasks:
     """
 
     def __init__(self) -> None:
-        self._cache: dict[TaskId, tuple[Task, Node | None, TaskView]] = {}
+        self._cache: dict[TaskId, tuple[Task, Node | None, object, TaskView]] = {}
 
     def of(self, state: ClusterState, task: Task) -> TaskView:
         """Return the task's view as pre-encoded JSON, which can be embedded but not inspected."""
         node = state.nodes.get(task.node_id)
         cached = self._cache.get(task.id)
-        if cached is not None and cached[0] is task and cached[1] is node:
-            return cached[2]
-        view = task_view(task, node, state.group_of(task), state.settings.network.range)
+        job = state.jobs.get(task.job_id) if task.ports else None  # a new version can close a port
+        if cached is not None and cached[0] is task and cached[1] is node and cached[2] is job:
+            return cached[3]
+        view = task_view(
+            task,
+            node,
+            state.group_of(task),
+            state.settings.network.range,
+            public_ports_of(state, task),
+        )
         raw = cast("TaskView", msgspec.Raw(msgspec.json.encode(view)))
         if cached is None and len(self._cache) >= CACHED_TASKS_MAX:
             del self._cache[next(iter(self._cache))]
-        self._cache[task.id] = (task, node, raw)
+        self._cache[task.id] = (task, node, job, raw)
         return raw

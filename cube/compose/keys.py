@@ -159,7 +159,10 @@ SERVICE = {
     "pid": _honoured("docker.pid: host"),
     "pids_limit": _honoured("resources.pids; unlimited by default"),
     "platform": _honoured("placement constraints on node.os and node.arch"),
-    "ports": _honoured("ports, each called as its port in the container: CUBE_ADDR_8080"),
+    "ports": _honoured(
+        "ports, each called as its port in the container: CUBE_ADDR_8080; "
+        'without a host port, `host = "any"`'
+    ),
     "post_start": _honoured("docker.post_start"),
     "pre_start": _honoured("a one_shot group for each hook, called SERVICE-pre-start-N"),
     "pre_stop": _honoured("docker.pre_stop; stop_timeout is twice the stop_grace_period"),

@@ -19,6 +19,7 @@ from cube.compose.section import (
     as_text,
     job_name,
 )
+from cube.jobfile.group_keys import ANY_PORT
 from cube.jobfile.keys import ALIAS, ALIAS_ACCEPTED
 from cube.jobfile.network import BARE_ADDRESS
 from cube.model.job import PARTNER_MODE, PORT_RANGE_MAX, PORTS_MAX
@@ -62,7 +63,7 @@ class _Port(msgspec.Struct, frozen=True):
 
     `address` is the only address to bind to, or empty. `host` is the host port, or 0 if none was
     specified. A `count` above 1 makes it a range. If `choices` is above 1, any of that many host
-    ports will do.
+    ports will do. `is_public` is False for a port that Docker would not publish.
     """
 
     path: str
@@ -74,6 +75,7 @@ class _Port(msgspec.Struct, frozen=True):
     is_everywhere: bool = True
     count: int = 1
     choices: int = 1
+    is_public: bool = True
 
     def tree(self, network_mode: object) -> dict[str, object]:
         """Return the port in job file format. With host networking, the host and target ports are equal."""
@@ -87,6 +89,8 @@ class _Port(msgspec.Struct, frozen=True):
         if self.host:
             is_published = self.is_everywhere and not self.address and not network_mode
             tree["publish" if is_published else "host"] = self.host
+        elif self.is_public and not is_loopback(self.address):
+            tree["host"] = ANY_PORT
         return tree
 
 
@@ -98,7 +102,7 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
         else:
             ports += _read_short_syntax(section, path, as_text(item) or "")
     ports = _expand_ranges(section, _choose_hosts(section, ports))
-    if group.get("internal"):
+    if group.get("internal") or _ports_key(section) == "expose":
         ports = _unpublished(section, ports)
     taken: dict[str, _Port] = {}
     mode = group.get("docker.network_mode")
@@ -166,14 +170,17 @@ def _choose_hosts(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
 
 
 def _unpublished(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
-    """Return the ports without their host side, which Docker ignores on internal networks."""
+    """Return the ports without their host side, as for `expose` and on internal networks."""
     if section.raw("ports"):
         section.reading.note(
             section.at("ports"),
             "not published, as in Docker, because all of the service's networks are internal; "
             "add a network that is not",
         )
-    return [msgspec.structs.replace(port, host=0, address="", count=1) for port in ports]
+    return [
+        msgspec.structs.replace(port, host=0, address="", count=1, is_public=False)
+        for port in ports
+    ]
 
 
 def _ports_key(section: ComposeSection) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from cube.jobfile.section import ONLY_CONTAINERS, REQUIRED, Key, Section, Subtables
 from cube.jobfile.values import (
@@ -13,6 +14,7 @@ from cube.jobfile.values import (
     Custom,
     Duration,
     Integer,
+    Schema,
     Size,
     Text,
     Texts,
@@ -46,6 +48,7 @@ from cube.model.job import (
     UpdatePolicy,
 )
 from cube.model.parsing.addresses import PORT_MAX
+from cube.model.parsing.tree_reader import Table, shown
 
 ATTEMPTS_MAX = 1_000_000
 INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
@@ -119,6 +122,33 @@ RESOURCES = Section(
     "scheduler uses to choose a node. The other keys are limits.",
 )
 
+ANY_PORT = "any"
+
+
+class _HostPort(Integer):
+    """A port number or "any", which is read as 0. The key is rendered from the whole PortSpec."""
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        value = table.raw(name)
+        if not isinstance(value, str):
+            return super().read(table, name, default)
+        if value != ANY_PORT:
+            table.error(name, f"{shown(value)} is not accepted", 'write a number, or "any"')
+        return 0
+
+    def render(self, value: Any) -> object:
+        return ANY_PORT if value.any_host else value.host
+
+    def literal(self, value: Any) -> object:
+        return value
+
+    def schema(self) -> Schema:
+        return super().schema() | {"type": ["integer", "string"], "pattern": f"^{ANY_PORT}$"}
+
+    def describe(self) -> str:
+        return f'{super().describe()}, or `"{ANY_PORT}"`'
+
+
 PORT = Section(
     Key(
         "target",
@@ -140,8 +170,11 @@ PORT = Section(
     ),
     Key(
         "host",
-        type=Integer(0, PORT_MAX),
-        help="A port on the node that runs the task. With 0, Cube chooses a free port.",
+        type=_HostPort(0, PORT_MAX),
+        inline=True,
+        help='A port on the node that runs the task. With `"any"`, Cube chooses a free port. '
+        "Without `host` or `publish`, a container's port is private.",
+        process_help="The port that the process listens on. By default, Cube chooses a free port.",
     ),
     Key(
         "address",

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from functools import partial
 
-from cube.jobfile.group_keys import PORT
+import msgspec
+
+from cube.jobfile.group_keys import ANY_PORT, PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
@@ -31,6 +33,9 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
         port = table.inner(name, tree)
         address = partial(_address, port, is_on_host=driver is DriverName.PROCESS or host_network)
         spec = PortSpec(**PORT.read_all(port, address=address))
+        is_at_public_address = spec.address and not is_loopback(spec.address)
+        if port.raw("host") == ANY_PORT or (is_at_public_address and not spec.host):
+            spec = msgspec.structs.replace(spec, any_host=True)
         if spec.address and spec.publish:
             hint = "write host instead of publish"
             port.error("address", "conflicts with publish, which is for all hosts", hint)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
+from cube.jobfile.group_keys import ANY_PORT
 from cube.jobfile.keys import NAME
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
@@ -162,8 +163,8 @@ def _published(
         port: dict[str, object] = {"target": target, "protocol": protocol}
         if host is not None:
             port["host"] = int(host)
-        elif driver is DriverName.PROCESS:
-            port["host"] = target
+        else:
+            port["host"] = target if driver is DriverName.PROCESS else ANY_PORT
         name = str(target) if protocol == "tcp" else f"{target}-{protocol}"
         if name in ports:
             errors.add("publish", f"{target}/{protocol} is published more than once")
@@ -237,7 +238,9 @@ def _book_ports(task: Table) -> dict[str, dict[str, object]]:
                 continue
             protocol = match[2] or "tcp"
             name = match[1] if protocol == "tcp" else f"{match[1]}-{protocol}"
-            port = ports.setdefault(name, {"target": int(match[1]), "protocol": protocol})
+            # The book's worker publishes every exposed port.
+            exposed = {"target": int(match[1]), "protocol": protocol, "host": ANY_PORT}
+            port = ports.setdefault(name, exposed)
             host = as_text(value) if key == "PortBindings" else ""
             if host is None or (host and not re.fullmatch(r"[0-9]{1,5}", host)):
                 table.error(text, "is not bound to a port", 'write {"7777/tcp": "7777"}')

@@ -156,10 +156,11 @@ class PortSpec(msgspec.Struct, frozen=True):
     """A named port of a task.
 
     If `target` is 0, the task's port equals the host port. If `host` is 0, the scheduler chooses
-    the host port. A non-zero `publish` is a port that is opened on every node and routed to healthy
-    tasks on any node. `address` is the only address to bind the host port to, or empty for the
-    node's advertise address. A `count` above 1 makes each number the first of a range, which
-    belongs to one job in the whole cluster. Tasks record only the first port of a range.
+    the host port, which is public only with `any_host` (see cube.model.network.exposure). A non-zero
+    `publish` is a port that is opened on every node and routed to healthy tasks on any node.
+    `address` is the only address to bind the host port to, or empty for the node's advertise
+    address. A `count` above 1 makes each number the first of a range, which belongs to one job in
+    the whole cluster. Tasks record only the first port of a range.
     """
 
     target: int = 0
@@ -168,6 +169,7 @@ class PortSpec(msgspec.Struct, frozen=True):
     publish: int = 0
     address: str = ""
     count: int = 1
+    any_host: bool = False
 
     def numbers(self, first: int) -> range:
         """Return the ports that start at `first`, which is one of this port's numbers or 0."""

@@ -22,6 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
 from cube.model.restarts import AnnounceRestart
+from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.units import listed
 
 LEVEL = 5  # the highest feature level that this release supports
@@ -52,6 +53,7 @@ SINCE: dict[str, int] = {
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
     "PathReport.mtus": 5,
+    "PortSpec.any_host": 5,
     "RecordStandbyRound.deleted": 5,
     "RecordStandbyRound.image_differs": 5,
     "RecordStandbyRound.missing_image": 5,
@@ -151,6 +153,8 @@ def usable(
     if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
     wanted = max((above[name] for name in features_used(body, above)), default=0)
+    if isinstance(body, ChangeApp) and ANY_PORTS in body.names:
+        wanted = above.get("PortSpec.any_host", wanted)
     return _refusal(state, wanted) if wanted else body
 
 

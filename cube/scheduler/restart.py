@@ -18,6 +18,7 @@ from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
+from cube.model.network.exposure import loopback_ports
 from cube.model.reasons import DATA_REPLACED, StopReason, TaskReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
@@ -86,7 +87,16 @@ _FRESH = SlotHistory(Next.PLACE)
 
 def up_to_date(job: Job, task: Task, version: int = 0) -> bool:
     """Return True if the task can run as part of `version` (0 for the newest) without replacement."""
-    return job.same_container(task.group, task.version, version or job.version)
+    version = version or job.version
+    if task.version == version:
+        return True
+    if not job.same_container(task.group, task.version, version):
+        return False
+    # Outside the task network, the engine binds the ports, and a site changes their address.
+    spec = None if task.number or not task.ports else job.spec_of(version)
+    return spec is None or (
+        loopback_ports(spec.groups[task.group]) == loopback_ports(job.group_of(task))
+    )
 
 
 def completed_by_itself(task: Task) -> bool:

@@ -17,7 +17,8 @@ from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.network.addressing import service_address
-from cube.model.network.ingress import is_private_port, site_name, site_port, uses_image_port
+from cube.model.network.exposure import public_ports_of
+from cube.model.network.ingress import site_name, site_port, uses_image_port
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
@@ -97,7 +98,7 @@ class _Services:
                     name=f"{job.name}.{group}.{port}",
                     port=port,
                     protocol=port_spec.protocol.value,
-                    endpoints=self._at_port(serving, port, is_private_port(spec, port)),
+                    endpoints=self._at_port(serving, port),
                     target=port_spec.service_number,
                     published=port_spec.publish,
                     sites=site_views(self._state, spec, now_ms) if port == site_port(spec) else (),
@@ -133,9 +134,10 @@ class _Services:
             if (address := task_ip(task, nodes.get(task.node_id), range_))
         )
 
-    def _at_port(self, tasks: list[Task], name: str, is_private: bool) -> tuple[EndpointView, ...]:
+    def _at_port(self, tasks: list[Task], name: str) -> tuple[EndpointView, ...]:
         def address(task: Task, port: TaskPort) -> str:
             node, range_ = self._state.nodes.get(task.node_id), self._state.settings.network.range
+            is_private = not port.address and name not in public_ports_of(self._state, task)
             if is_private and (own := task_ip(task, node, range_)):
                 return join_address(own, port.target)
             return join_address(port.address or task.address, port.host)

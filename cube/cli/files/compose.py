@@ -256,7 +256,7 @@ _SAME_KEYS = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
 _X_CUBE_ONLY_KEYS = frozenset({"docker.registry_secret"})
 _NETWORKS = re.compile(r'\bgroups\.([a-z0-9-]+)\.networks = \[[^\]]*"([^"\]]+)"\]')
 _ANY_PORT = re.compile(
-    r"\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = 0 \(now ([0-9]+)\): any free one"
+    r'\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = "any" \(now ([0-9]+)\): a free one'
 )
 _GROUP_PATH = re.compile(r"\bgroups\.([a-z0-9-]+)(?:\.([a-z_]+(?:[.\[][A-Za-z0-9_-]+\]?)*))?")
 

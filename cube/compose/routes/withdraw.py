@@ -77,7 +77,7 @@ def _without(group: GroupSpec, removed: Sites) -> GroupSpec:
             if any(map(step.applies_to, kept))
         )
         return replace(group, ingress=kept, middlewares=steps)
-    # Without a site, the port that was added for it would be open on the host.
+    # The port that was added for the site is no longer needed.
     checked = {check.port for check in group.checks}
     ports = {
         name: port

@@ -136,15 +136,3 @@ def ingress_job(image: str) -> JobSpec:
     return JobSpec(
         name=INGRESS_JOB, type=JobType.SYSTEM, groups={INGRESS_GROUP: group}, priority=80
     )
-
-
-def is_private_port(group: GroupSpec, name: str) -> bool:
-    """Return True if the host port that Cube assigns to this port is only for health checks.
-
-    This applies to published ports, ports that serve a site, and the ports of internal groups. If
-    their host ports were public, clients could use them to bypass HTTPS or a firewall rule.
-    """
-    port = group.ports.get(name)
-    if port is None or port.host or port.address:
-        return False
-    return bool(port.publish or group.internal or (group.ingress and name == site_port(group)))

@@ -15,7 +15,7 @@ from cube.model.images.repository import split_own
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol, Ulimit
 from cube.model.network.ingress import sites_of
 from cube.model.network.service_names import split
-from cube.model.security.apps import NODE_IMAGES, NameKind
+from cube.model.security.apps import ANY_PORTS, NODE_IMAGES, NameKind
 from cube.model.security.privileges import required_privileges, required_process_privileges
 from cube.model.storage.stored_values import refs_of
 
@@ -88,6 +88,8 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
         if mount.type is MountType.VOLUME:
             yield NameKind.VOLUME.of(mount.source)
     for port in group.ports.values():
+        if port.any_host:
+            yield ANY_PORTS
         suffix = "/udp" if port.protocol is Protocol.UDP else ""
         for first in filter(None, (port.host, port.publish)):
             last = f"-{first + port.count - 1}" if port.count > 1 else ""

@@ -50,6 +50,8 @@ class NameKind(enum.StrEnum):
 
 # The grant that allows an application to use all of a node's images and registry logins.
 NODE_IMAGES = NameKind.REGISTRY.of("local")
+# The grant for `host = "any"`, over TCP and UDP.
+ANY_PORTS = NameKind.PORT.of("any")
 # The kinds of names that an application can own. The other kinds can only be granted.
 OWNABLE = (
     NameKind.JOB,
@@ -150,7 +152,7 @@ def name_error(name: str, action: AppAction) -> str:
     is_account = value.startswith(AS_USER) and value != AS_USER
     if kind == NameKind.ALLOW and value not in allowed and not is_account:
         return f"allow takes one of {', '.join(allowed)}, or {AS_USER}ACCOUNT"
-    if kind == NameKind.PORT and not _is_port(value):
+    if kind == NameKind.PORT and name != ANY_PORTS and not _is_port(value):
         return "write port=8080 or port=8080/udp, with a number up to 65535"
     if kind == NameKind.SITE and not _SITE.fullmatch(value):
         return "write site=shop.example.com or site=example.com/shop, with the host in lower case"

@@ -82,7 +82,8 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
 class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
     """The response to any request that modifies a job.
 
-    `warnings` lists the settings that were accepted but are not yet honoured.
+    `warnings` lists what the change makes public, and then the settings that were accepted but are
+    not yet honoured.
     """
 
     name: str
@@ -106,7 +107,8 @@ class JobVersionView(msgspec.Struct, frozen=True):
     `stable` is true if all of the version's tasks were healthy, which makes it a rollback target.
     `uses` maps each `secret/NAME` and `config/NAME` to the version used, where 0 means the newest
     at the time of use. If the version was created automatically, `reason` explains why. `by` is the
-    description of the submitter's token.
+    description of the submitter's token. `exposes` describes what a rollback to the version would
+    make public.
     """
 
     version: int
@@ -118,6 +120,7 @@ class JobVersionView(msgspec.Struct, frozen=True):
     reason: str = ""
     digests: dict[str, str] = {}
     by: str = ""
+    exposes: tuple[str, ...] = ()
 
 
 class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):

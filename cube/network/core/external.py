@@ -13,7 +13,7 @@ from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.ingress import is_private_port
+from cube.model.network.exposure import public_ports_of
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.task import Task
 
@@ -137,16 +137,15 @@ def _where_tasks_run(
             # Without a task network, only one task per host has the published port.
             if task_port.name != name or (port.publish and task_port.host != port.publish):
                 continue
-            if task.number and is_private_port(spec, name):
+            is_local = is_loopback(task_port.address)
+            if task.number and not is_local and name not in public_ports_of(state, task):
                 continue
             address_url = url(task_port.address or task.address, task_port.host, port)
             is_only_host = hosts == {task.address}
             node_name = "" if node is None or is_only_host else node.name
             addresses.setdefault(
                 f"{address_url} {node_name}",
-                ExternalAddress(
-                    group, name, address_url, node_name, is_local=is_loopback(task_port.address)
-                ),
+                ExternalAddress(group, name, address_url, node_name, is_local=is_local),
             )
     return list(addresses.values())
 

@@ -26,9 +26,17 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import service_address
-from cube.model.network.ingress import INGRESS_JOB, is_private_port
+from cube.model.network.exposure import (
+    Opening,
+    Way,
+    newest_group,
+    openings,
+    public_host_ports,
+    serving_port,
+)
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.templates import hostname_of
-from cube.model.parsing.addresses import PORT_MAX
+from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.task import Task, TaskPort
 from cube.network.core.values import (
     DnsClient,
@@ -116,7 +124,7 @@ def part_of(
             task = state.tasks[task_id]
             if not task.released:
                 by_group.setdefault(task.group, []).append(task)
-    builder = _JobPartBuilder(state.settings.network.range, job, places, extra_networks)
+    builder = _JobPartBuilder(state, job, places, extra_networks)
     names = names_of(job, by_group)
     for group, tasks in by_group.items():
         builder.add(group, names[group], tasks)
@@ -191,10 +199,16 @@ def preferred_backends(backends: list[_Backend]) -> list[_Backend]:
 
 class _JobPartBuilder:
     def __init__(
-        self, range_: str, job: Job, places: dict[NodeId, MeshNode], extra_networks: tuple[str, ...]
+        self,
+        state: ClusterState,
+        job: Job,
+        places: dict[NodeId, MeshNode],
+        extra_networks: tuple[str, ...],
     ) -> None:
         self._extra_networks = extra_networks
-        self._range = range_
+        self._state = state
+        self._range = state.settings.network.range
+        self._openings: dict[tuple[str, int], list[Opening]] = {}  # by group and version
         self._job = job
         self._places = places
         self._node_number = next((place.number for place in places.values() if place.is_mine), 0)
@@ -211,7 +225,8 @@ class _JobPartBuilder:
 
     def add(self, name: str, names: tuple[str, ...], tasks: list[Task]) -> None:
         """Add one of the job's groups, along with its tasks that have not been released yet."""
-        group = _newest_group_spec(self._job, name)
+        group = newest_group(self._job, name)
+        wanted = openings(group, self._state.level)
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress:
             networks = (*networks, ingress_network(self._job.name, name))
@@ -230,7 +245,7 @@ class _JobPartBuilder:
             if task.number:
                 self._clients[address] = client
             if place.is_mine:
-                self._add_local(task, address, networks, group)
+                self._add_local(task, address, networks, wanted)
             if task.ended or task.one_off:  # a one-off has no names and receives no traffic
                 continue
             if task.number:
@@ -265,7 +280,7 @@ class _JobPartBuilder:
         self._services.append(
             self._with_endpoints(service, group, preferred_backends(backends or unready))
         )
-        self._publish(group, backends, is_leaving=name not in self._job.spec.groups)
+        self._publish(wanted, backends, is_leaving=name not in self._job.spec.groups)
 
     def _hostnames(self, task: Task, group: GroupSpec, place: MeshNode) -> tuple[str, ...]:
         """Return what `hostname` and `hostname -f` print in the task's container."""
@@ -278,8 +293,15 @@ class _JobPartBuilder:
         suffixes = ("", f".{domain}") if domain else ("",)
         return tuple([f"{host}{suffix}".lower() for host in hosts if host for suffix in suffixes])
 
+    def _own_openings(self, task: Task) -> list[Opening]:
+        """Return the openings of the task's own version."""
+        key = (task.group, task.version)
+        if key not in self._openings:
+            self._openings[key] = openings(self._state.group_of(task), self._state.level)
+        return self._openings[key]
+
     def _add_local(
-        self, task: Task, address: str, networks: tuple[str, ...], group: GroupSpec
+        self, task: Task, address: str, networks: tuple[str, ...], wanted: list[Opening]
     ) -> None:
         if not task.number:
             open_ = [(port.protocol, port.host) for port in task.ports if not port.address]
@@ -288,15 +310,22 @@ class _JobPartBuilder:
             (self._process_ports if is_running else self._awaited_ports).extend(open_)
             return
         self._local_tasks.append(TaskAddress(address, networks, task.id))
+        group = self._state.group_of(task)
+        if group is None or not task.ports:
+            return
+        public = public_host_ports(self._own_openings(task), wanted)
         for port in task.ports:
             host_port = HostPort(port.protocol, port.host, Endpoint(address, port.target))
-            spec = group.ports.get(port.name)
-            count = spec.count if spec is not None and spec.host == port.host else 1
-            if port.address:
-                # Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1. Release 0.2.0
-                # accepted addresses with a trailing bracket, which would be a syntax error in the
-                # rules.
-                at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
+            spec = group.ports[port.name]
+            # Release 0.2.0 accepted addresses with a trailing bracket, which would be a syntax
+            # error in the rules.
+            at = port.address.removesuffix("]")
+            count = spec.count if at and is_loopback(at) else public.get(port.name, 0)
+            if not count:
+                self._host_ports.append(msgspec.structs.replace(host_port, is_private=True))
+            elif at:
+                # Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1.
+                at = "127.0.0.1" if ":" in at else at
                 self._loopback_ports.append(
                     HostPort(port.protocol, port.host, host_port.endpoint, at)
                 )
@@ -309,8 +338,7 @@ class _JobPartBuilder:
                     PortRange(port.protocol, port.host, count, host_port.endpoint)
                 )
             else:
-                is_private = is_private_port(group, port.name)
-                self._host_ports.append(msgspec.structs.replace(host_port, is_private=is_private))
+                self._host_ports.append(host_port)
 
     def _address(self, group: str) -> str:
         number = self._job.addresses.get(group, 0)
@@ -358,7 +386,9 @@ class _JobPartBuilder:
             healthy=tuple(dict.fromkeys([b.address for b in backends if b.task.serving])),
         )
 
-    def _publish(self, group: GroupSpec, backends: list[_Backend], *, is_leaving: bool) -> None:
+    def _publish(
+        self, wanted: list[Opening], backends: list[_Backend], *, is_leaving: bool
+    ) -> None:
         """Add the group's published ports.
 
         `is_leaving` means that the group was removed in the job's newest version. The tasks of such
@@ -368,10 +398,11 @@ class _JobPartBuilder:
         near = [
             backend for backend in backends if backend.place.is_near and backend.place.is_trusted
         ]
-        for name, port in sorted(group.ports.items()):
-            if port.publish:
-                exposed = _backends_with_port(near, name) or _backends_with_port(
-                    preferred_backends(backends), name
+        for opening in wanted:
+            if opening.way is Way.PUBLISH:
+                port = opening.port
+                exposed = self._behind(opening, near) or self._behind(
+                    opening, preferred_backends(backends)
                 )
                 endpoints = self._rotate([backend.at(task_port) for backend, task_port in exposed])
                 if port.count > 1:
@@ -383,6 +414,23 @@ class _JobPartBuilder:
                     endpoints = (*known.endpoints, *endpoints)
                 if is_leaving or known is None:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
+
+    def _behind(
+        self, opening: Opening, backends: list[_Backend]
+    ) -> list[tuple[_Backend, TaskPort]]:
+        """Return the backends that may serve a published port, each with its own port."""
+        tasks = {backend.task.version: backend.task for backend in backends}
+        names = {
+            version: own.name
+            for version, task in tasks.items()
+            if (own := serving_port(self._own_openings(task), opening))
+        }
+        return [
+            (backend, port)
+            for backend in backends
+            for port in backend.task.ports
+            if port.name == names.get(backend.task.version)
+        ]
 
     def _publish_range(
         self, port: PortSpec, exposed: list[tuple[_Backend, TaskPort]], *, is_leaving: bool
@@ -431,14 +479,6 @@ def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Back
         for port in backend.task.ports
         if port.name == name and (backend.task.number or not port.address)
     ]
-
-
-def _newest_group_spec(job: Job, group: str) -> GroupSpec:
-    """Return the group's spec from the newest job version that has the group."""
-    for entry in reversed(job.versions):
-        if group in entry.spec.groups:
-            return entry.spec.groups[group]
-    return GroupSpec()
 
 
 def _stays_unhealthy(task: Task, group: GroupSpec) -> bool:

@@ -1,8 +1,8 @@
 """Derive one node's task network configuration from the cluster's state, without any I/O.
 
 Backends are computed, not stored. A task is a backend if it is serving and should keep running.
-Tasks on a node that is down count as lost, so they are not backends. The names, networks and ports
-in a job file apply to all of a group's tasks at once, regardless of each task's version.
+Tasks on a node that is down count as lost, so they are not backends. The names and networks in a job
+file apply to all of a group's tasks at once. For public ports, see cube.model.network.exposure.
 """
 
 from __future__ import annotations

@@ -343,8 +343,11 @@ class _Search:
         """Yield remedies that change the port, stop the job that uses it, or widen the port range."""
         for name, port in sorted(self.group.ports.items()):
             if port.host and any(Obstacle.PORT in obstacles.codes for obstacles in self.seen):
-                given = {**self.group.ports, name: msgspec.structs.replace(port, host=0)}
-                description = f"{self.path}.ports.{name}.host = 0 (now {port.host}): any free one"
+                given = {
+                    **self.group.ports,
+                    name: msgspec.structs.replace(port, host=0, any_host=True),
+                }
+                description = f'{self.path}.ports.{name}.host = "any" (now {port.host}): a free one'
                 changed = msgspec.structs.replace(self.group, ports=given)
                 yield from self._change(changed, description, 50)
         for node in self.only(Obstacle.PORT)[:PER_KIND_MAX]:

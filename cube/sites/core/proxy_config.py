@@ -19,6 +19,7 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired
 from cube.model.middlewares import Middleware
 from cube.model.network.addressing import gateway, service_address, task_address
+from cube.model.network.exposure import newest_group, openings, serving_port
 from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
     CHALLENGES,
@@ -28,7 +29,6 @@ from cube.model.network.ingress import (
     SOCKET,
     SiteName,
     has_valid_punycode,
-    site_port,
     sites_of,
     uses_image_port,
 )
@@ -138,14 +138,14 @@ def _sites(
         if not has_valid_punycode(site.host):  # earlier releases accepted such names
             continue
         spec = job.spec.groups[group]
-        backends = upstreams(state, node, job, group, spec)
+        backends = upstreams(state, node, job, group, spec, site)
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
         if old and old not in job.spec.groups and _serving(state, job, old):
             # The old group serves the site until the new group's tasks are healthy. Both groups
             # then serve it until the old tasks stop.
             backends = backends if _serving(state, job, group) else ()
-            backends += upstreams(state, node, job, old, replaced.groups[old])
+            backends += upstreams(state, node, job, old, replaced.groups[old], site)
         steps = tuple(step for step in spec.middlewares if step.applies_to(str(site)))
         yield Site(site.host, site.path, job.name, group, backends, spec.ingress_tls, steps)
 
@@ -156,57 +156,51 @@ def _serving(state: ClusterState, job: Job, name: str) -> list[Task]:
 
 
 def upstreams(
-    state: ClusterState, node: Node | None, job: Job, name: str, group: GroupSpec
+    state: ClusterState, node: Node | None, job: Job, name: str, group: GroupSpec, site: SiteName
 ) -> tuple[str, ...]:
-    """Return the addresses at which this node's proxy reaches the group.
+    """Return the addresses at which this node's proxy reaches the group for one of its sites.
 
-    Normally this is just the service's address. If the service has no address, or each task has its
-    own port, return the addresses of the healthy tasks instead.
+    Normally this is just the service's address. If that address is missing, or could lead to a task
+    or port that must not serve the site, return the addresses of the healthy tasks that may.
     """
     is_in_mesh = node is not None and in_mesh(state.settings, node)
+    wanted = next(one for one in openings(group) if one.site == str(site))
+    everyone = (state.tasks[task_id] for task_id in state.ids_of_job(job.id))
+    tasks = [task for task in everyone if task.group == name and not task.released]
+    groups = {task.version: job.group_of(task) for task in tasks}
+    own = {
+        version: opening
+        for version, spec in groups.items()
+        if (opening := serving_port(openings(spec, state.level), wanted))
+    }
+    able = [task for task in tasks if task.version in own]
+    serving = [task for task in able if task.serving and task.desired is Desired.RUN]
+    running = {task.version for task in tasks if not task.ended}
+    is_uniform = newest_group(job, name).ports == group.ports and all(
+        version in own and own[version].name == wanted.name and spec and spec.ports == group.ports
+        for version, spec in groups.items()
+        if version in running
+    )
+    port = wanted.port.service_number
     if uses_image_port(group):
-        return _image_upstreams(state, job, name) if is_in_mesh else ()
-    port_name = site_port(group)
-    port = group.ports.get(port_name)
-    if port is None:
-        return ()
-    network, number = state.settings.network, job.addresses.get(name, 0)
-    if is_in_mesh and number and port.service_number:
-        return (f"{service_address(network.range, number)}:{port.service_number}",)
-    serving = _serving(state, job, name)
-    found = {_task_upstream(state, task, port_name, is_in_mesh) for task in serving}
+        # If no task is healthy, the others supply the port, so that a restart reloads no proxy.
+        ports = {task.image_port for task in serving} or _image_ports(state, job, name)
+        port = ports.pop() if len(ports) == 1 else 0
+    if is_in_mesh and is_uniform and port and (number := job.addresses.get(name, 0)):
+        return (f"{service_address(state.settings.network.range, number)}:{port}",)
+    found = {_task_upstream(state, task, own[task.version].name, is_in_mesh) for task in serving}
     return tuple(sorted(found - {""}))
 
 
-def _image_upstreams(state: ClusterState, job: Job, name: str) -> tuple[str, ...]:
-    """Return the service's address with the port that the tasks' image exposes.
-
-    While a rollout changes that port, return the addresses of the healthy tasks instead. If no task
-    is healthy, the other tasks supply the port, so that a restart does not reload the proxy.
-    """
-    range_, number = state.settings.network.range, job.addresses.get(name, 0)
-    serving = _serving(state, job, name)
-    tasks = serving or [t for t in state.tasks_of_job(job.id) if t.group == name and t.image_port]
-    ports = {_image_port(state, task) for task in tasks}
-    if number and len(ports) == 1 and 0 not in ports:
-        return (f"{service_address(range_, number)}:{ports.pop()}",)
-    found = [
-        f"{task_address(range_, state.nodes[task.node_id].number, task.number)}:{port}"
-        for task in serving
-        if task.number and task.node_id in state.nodes and (port := _image_port(state, task))
-    ]
-    return tuple(sorted(found))
-
-
-def _image_port(state: ClusterState, task: Task) -> int:
-    """Return the port for sites. A task of an earlier version may still have a named port."""
-    group = state.group_of(task)
-    named = None if group is None else group.ports.get(site_port(group))
-    return task.image_port or (named.target if named and group and group.ingress else 0)
+def _image_ports(state: ClusterState, job: Job, name: str) -> set[int]:
+    return {task.image_port for task in state.tasks_of_job(job.id) if task.group == name} - {0}
 
 
 def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: bool) -> str:
-    """Return host:port for a task's named port, or "" if the task does not expose it."""
+    """Return host:port for a task's port, or "" if it has none. No name means the image's port."""
+    range_, task_node = state.settings.network.range, state.nodes.get(task.node_id)
+    if not port_name and task_node is not None and is_in_mesh and task.number and task.image_port:
+        return f"{task_address(range_, task_node.number, task.number)}:{task.image_port}"
     port = next(
         (
             candidate
@@ -215,12 +209,10 @@ def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: 
         ),
         None,
     )
-    task_node = state.nodes.get(task.node_id)
     if port is None or task_node is None:
         return ""
     if not is_in_mesh or not in_mesh(state.settings, task_node):
         return join_address(task.address, port.host)
-    range_ = state.settings.network.range
     if task.number:
         return f"{task_address(range_, task_node.number, task.number)}:{port.target}"
     return f"{gateway(range_, task_node.number)}:{port.host}"

@@ -5,10 +5,12 @@ from __future__ import annotations
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
 from cube.model.levels import NAMES_SHOWN_MAX
+from cube.model.network.exposure import PRIVATE_PORTS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.network import keep_ports_public
 
 
 def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
@@ -27,6 +29,8 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
             RejectReason.REFUSED,
             f"level {body.level} is not known to {listed(sorted(older), NAMES_SHOWN_MAX)}",
         )
+    if draft.level < PRIVATE_PORTS_LEVEL <= body.level:
+        keep_ports_public(draft)
     draft.level = body.level
     announce(draft, "level", what=f"{body.level}")
     return Done()

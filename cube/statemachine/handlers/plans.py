@@ -9,6 +9,7 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
+from cube.model.network.exposure import loopback_ports
 from cube.model.outcome import (
     REFUSED_MAX,
     Outcome,
@@ -17,6 +18,7 @@ from cube.model.outcome import (
     Rejected,
     RejectReason,
 )
+from cube.model.parsing.addresses import is_loopback
 from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
 from cube.model.task import HistoryEntry, Task, TaskPort
@@ -242,6 +244,9 @@ class _GroupPlacer:
         id_ = self._ids.at(ordinal)
         if id_ in self._placed or draft.task(id_) is not None:
             return "id_taken"
+        number = task_number(draft, node, group, ordinal)
+        if ports and not number and not is_loopback(node.facts.advertise):
+            ports = _kept_private(ports, loopback_ports(group, draft.level))
         task = msgspec.structs.replace(
             self._template,
             id=id_,
@@ -249,7 +254,7 @@ class _GroupPlacer:
             node_id=node_id,
             address=node.facts.advertise,
             ports=ports,
-            number=task_number(draft, node, group, ordinal),
+            number=number,
             reschedules=_reschedules(before, placement.counts_on) if before else 0,
             replaces=TaskId(replaced),
         )
@@ -302,6 +307,16 @@ def _node_refusal(node: Node, used: Resources, need: Resources) -> str | None:
     ):
         return "capacity"
     return None
+
+
+def _kept_private(ports: tuple[TaskPort, ...], names: set[str]) -> tuple[TaskPort, ...]:
+    """Return the ports with those in `names` bound to loopback."""
+    return tuple(
+        msgspec.structs.replace(port, address="127.0.0.1")
+        if port.name in names and not port.address
+        else port
+        for port in ports
+    )
 
 
 def _ports_for(

@@ -16,7 +16,7 @@ from cube.jobfile.render import render
 from cube.jobfile.section import REQUIRED
 from cube.jobfile.skeleton import skeleton
 from cube.jobfile.volumes import VOLUME
-from cube.model.job import DriverName, GroupSpec, JobSpec, VolumeOptions
+from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, VolumeOptions
 from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
 WITH_ALL = """
@@ -117,9 +117,10 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         for key in section.keys.values()
     }
     fields = {(model, field) for model, _ in declared for field in model.__struct_fields__}
-    # these fields have no keys of their own, because they are written as part of `env` or `keep`
+    # these fields have no keys of their own, because they are written as part of another key
     assert fields - declared == {
         (GroupSpec, "env_services"),
+        (PortSpec, "any_host"),
         (VolumeOptions, "keep_weekly"),
         (VolumeOptions, "keep_monthly"),
     }

@@ -95,8 +95,8 @@ def test_minimal_single_task_json_gets_a_default_name_and_resources() -> None:
     assert spec.groups[GROUP].resources == Resources(100, 64 << 20, 0)
     spec = book_task({"Name": "x", "Image": "i", "ExposedPorts": {"53/udp": {}, "80": {}}})
     assert spec.groups[GROUP].ports == {
-        "53-udp": PortSpec(53, 0, Protocol.UDP),
-        "80": PortSpec(80, 0),
+        "53-udp": PortSpec(53, 0, Protocol.UDP, any_host=True),
+        "80": PortSpec(80, any_host=True),
     }
 
 
@@ -154,8 +154,8 @@ def test_run_command_with_an_image_builds_a_docker_job() -> None:
     assert group.env == {"K": "V=W", "E": ""}
     assert group.ports == {
         "80": PortSpec(80, 8080),
-        "443": PortSpec(443, 0),
-        "53-udp": PortSpec(53, 0, Protocol.UDP),
+        "443": PortSpec(443, any_host=True),
+        "53-udp": PortSpec(53, 0, Protocol.UDP, any_host=True),
     }
 
 

@@ -160,7 +160,7 @@ def test_why_command_suggests_fixes_when_no_host_port_is_available() -> None:
     cluster.settle()
     cluster.submit(web(1, ports={"http": PortSpec(host=80)}))
     assert suggestions_for(cluster) == [
-        "in the job file: groups.g.ports.http.host = 0 (now 80): any free one",
+        'in the job file: groups.g.ports.http.host = "any" (now 80): a free one',
         "cube stop first (it uses the port on a)",
         ADD_NODE_HINT.format("0.1 cores and 64MiB of memory"),
     ]

@@ -29,7 +29,7 @@ def thief(port: PortSpec) -> JobSpec:
 
 @pytest.mark.parametrize("make_group", [group, container])
 def test_port_assigned_to_another_jobs_task_cannot_be_published(make_group: MakeGroup) -> None:
-    cluster, taken = with_victim(make_group(ports={"in": PortSpec(80)}))
+    cluster, taken = with_victim(make_group(ports={"in": PortSpec(80, any_host=True)}))
     outcome = cluster.submit(thief(PortSpec(80, publish=taken)))
     assert isinstance(outcome, Rejected)
     assert f"port {taken}/tcp was assigned to a task of job victim" in outcome.message
@@ -47,7 +47,7 @@ def test_port_published_before_level_4_stays_with_the_task_that_had_it(
     make_group: MakeGroup, state: str
 ) -> None:
     cluster = MeshCluster("n1", "n2")
-    cluster.submit(job("victim", {"g": make_group(ports={"in": PortSpec(80)})}))
+    cluster.submit(job("victim", {"g": make_group(ports={"in": PortSpec(80, any_host=True)})}))
     taken = cluster.run("victim", "g", "n1", state=state)[0].ports[0].host
     with patch("cube.statemachine.handlers.network._assigned_port_conflict", return_value=None):
         cluster.submit(thief(PortSpec(80, publish=taken)))
@@ -59,7 +59,7 @@ def test_port_published_before_level_4_stays_with_the_task_that_had_it(
 @pytest.mark.parametrize("at", ["127.0.0.1", "192.0.2.1"])
 @pytest.mark.parametrize("make_group", [group, container])
 def test_range_at_one_address_leaves_out_an_assigned_port(make_group: MakeGroup, at: str) -> None:
-    cluster, taken = with_victim(make_group(ports={"in": PortSpec(80)}))
+    cluster, taken = with_victim(make_group(ports={"in": PortSpec(80, any_host=True)}))
     cluster.submit(thief(PortSpec(80, taken - 1, address=at, count=3)))
     cluster.run("thief", "g", "n1")
     assert [entry.port for entry in cluster.plan("n1").loopback_ports] == [taken - 1, taken + 1]

@@ -140,10 +140,11 @@ def test_why_command_names_a_task_that_started_before_its_node_had_a_network() -
         (PortSpec(80), ("shop.example.com",), True),
         (PortSpec(80, publish=8080), (), True),
         (PortSpec(80, host=8080), ("shop.example.com",), False),
-        (PortSpec(80), (), False),
+        (PortSpec(80), (), True),
+        (PortSpec(80, any_host=True), (), False),
     ],
 )
-def test_host_port_is_marked_private_if_it_is_served_through_ingress_or_a_published_port(
+def test_host_port_is_marked_private_unless_the_file_asks_for_a_host_port(
     port: PortSpec, ingress: tuple[str, ...], is_private: bool
 ) -> None:
     cluster = MeshCluster("n1")

@@ -55,7 +55,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
         tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes""",
     ),
-    s.PortSpec: ("host publish count protocol", "target address"),
+    s.PortSpec: ("host any_host publish count protocol", "target address"),
     s.MountSpec: (
         "type source fs_type options options_secret read_only create",
         "target size_bytes mode uid gid exec shared copy_to no_copy subpath",
@@ -193,6 +193,7 @@ def test_app_token_cannot_change_resources_outside_its_application(
         ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
         ({"ports": {"http": s.PortSpec(80, publish=8080)}}, "port=8080"),
+        ({"ports": {"http": s.PortSpec(80, any_host=True)}}, "port=any"),
         ({"ports": {"rtp": s.PortSpec(80, publish=8080, count=9000)}}, "port=8080-17079"),
         ({"driver": s.DriverName.PROCESS}, "allow=process"),
         ({"docker": s.DockerOptions(privileged=True)}, "allow=privileged"),

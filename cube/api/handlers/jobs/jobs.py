@@ -41,6 +41,7 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
+from cube.model.network import exposure
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
@@ -233,16 +234,18 @@ async def read_job(call: Call) -> _ReadJob:
 
     def read() -> _ReadJob:
         found = _job_of(call, kind, data, state)
-        spec = found.spec
+        spec, known = found.spec, state.job_named(found.spec.name)
+        opened = [] if known is None else exposure.notices(known.spec, spec, state.level)
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
             named = {group.image for group in newest.spec.groups.values()}
             same = tuple(sorted(named - {"", call.query.get("image", "")}))
-            return found._replace(edited=_Edited(newest, edits, same), project="")
-        known = state.job_named(spec.name)
+            return found._replace(
+                notes=(*opened, *found.notes), edited=_Edited(newest, edits, same), project=""
+            )
         lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
-        return found._replace(notes=(*lost, *found.notes))
+        return found._replace(notes=(*opened, *lost, *found.notes))
 
     return await call.in_thread(read, len(data))
 
@@ -278,6 +281,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
+    spec = exposure.for_level(spec, state.level)
     notes = (
         *notes,
         *warnings(spec),
@@ -362,8 +366,17 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     body, data = await read_json(call, RollBackBody)
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
-    command = commands.RollBackJob(name, body.version, expected)
-    return _changed(call, name, await call.propose(command, data))
+    proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
+    return _changed(call, name, proposed, _newly_public(call.state, name, proposed))
+
+
+def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[str, ...]:
+    """Describe what the version that a command has added exposes beyond the previous one."""
+    job, outcome = state.job_named(name), proposed.outcome
+    if job is None or not isinstance(outcome, JobAccepted) or not outcome.changed:
+        return ()
+    old, new = job.spec_of(outcome.version - 1), job.spec_of(outcome.version)
+    return tuple(exposure.notices(old, new, state.level)) if old and new else ()
 
 
 async def stop_job(call: Call) -> Reply[JobChanged]:
@@ -385,7 +398,7 @@ async def start_job(call: Call) -> Reply[JobChanged]:
 async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
     """List the job versions that are available for rollback."""
     job = find_job(call.state, call.path("job"))
-    views = tuple(render.version_view(call.state, version) for version in job.versions)
+    views = tuple(render.version_view(call.state, job, version) for version in job.versions)
     return call.json(Page(views, None, call.state.index))
 
 

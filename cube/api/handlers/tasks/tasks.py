@@ -26,6 +26,7 @@ from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
+from cube.model.network.exposure import public_ports_of
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, TaskStopped
 from cube.model.parsing.signals import ACCEPTED, REAL_TIME_MAX, signal_name
@@ -163,7 +164,9 @@ async def show_task(call: Call) -> Reply[TaskView]:
         view = render_tasks.unplaced_view(row, with_hidden_obstacles(call, row.job.name, found))
     else:
         node, range_ = state.nodes.get(row.node_id), state.settings.network.range
-        view = render_tasks.task_view(row, node, state.group_of(row), range_)
+        view = render_tasks.task_view(
+            row, node, state.group_of(row), range_, public_ports_of(state, row)
+        )
     if "checks" not in call.query or query.flag(call.query, "checks"):
         view = msgspec.structs.replace(view, checks=await check_views(call, row))
     return call.json(view)

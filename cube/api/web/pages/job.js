@@ -54,7 +54,7 @@ const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="vers
     const changes = versions[at + 1] ? diff(versions[at + 1].spec, one.spec) : [];
     return html`<li key=${one.version}>
       <div class="row"><b>v${one.version}</b><span class="soft"><${Ago} at=${one.created_at} />${by(one)}</span>${one.version === job.version && html`<span class="tag">current</span>`}
-        ${one.version !== job.version && may("deployer") && html`<button class="push" onClick=${() => rollBack(job, one.version)}>Roll back to it</button>`}</div>
+        ${one.version !== job.version && may("deployer") && html`<button class="push" onClick=${() => rollBack(job, one)}>Roll back to it</button>`}</div>
       ${changes.length > 0 && html`<ul class="diff">${changes.map((change) => html`<${Change} one=${change} />`)}</ul>`}
       ${!changes.length && versions[at + 1] && html`<small class="soft">The same, restarted.</small>`}
     </li>`;
@@ -96,7 +96,7 @@ function Known({ job, name }) {
     <header class="title">
       <div><h1><${Mark} look=${jobLook(job)} label=${job.status} />${name}</h1>
         <p class="row dots"><span>${job.status}</span><span>${job.type}</span><span>v${job.version}</span><${Addresses} job=${job} /></p></div>
-      <div class="row"><${JobActions} job=${job} tasks=${tasks} stable=${versions.slice(1).find((one) => one.stable)?.version} /></div>
+      <div class="row"><${JobActions} job=${job} tasks=${tasks} stable=${versions.slice(1).find((one) => one.stable)} /></div>
     </header>
     <div class="split even">
       <div>

@@ -49,7 +49,7 @@ function Known({ task, name }) {
   const stop = () => ask({ title: `Stop ${name}`, text: "This one-off command ends, and does not run again.", button: "Stop", done: `${name} is stopping.`, command: `cube task stop ${name}`, run: () => api.remove(`/v1/tasks/${task.id}`) });
   const look = lookOf(task);
   const first = Object.values(task.ports).find((port) => port.protocol !== "udp");
-  const ports = Object.entries(task.ports).map(([port, { host, target }]) => html`<div><a href="http://${task.address}:${host}/" target="_blank" rel="noreferrer">${task.address}:${host}</a> <span class="soft">→ ${target} ${port}</span></div>`);
+  const ports = Object.entries(task.ports).map(([port, { host, target, address }]) => html`<div>${address ? `${address}:${host}` : html`<a href="http://${task.address}:${host}/" target="_blank" rel="noreferrer">${task.address}:${host}</a>`} <span class="soft">→ ${target} ${port}</span></div>`);
   return html`
     <header class="title">
       <div><p class="soft crumb"><a href=${href(`jobs/${task.job}`)}>${task.job}</a> / ${task.group}</p>

@@ -173,3 +173,26 @@ async def test_node_plan_rejects_invalid_requests_and_unknown_nodes() -> None:
             problem = await api.problem("POST", "/v1/nodes/n1/plan", 422, json=body)
             assert path in str(problem["detail"])
         await api.problem("POST", "/v1/nodes/n9/plan", 404, json={"action": "drain"})
+
+
+@pytest.mark.promise("P1")
+async def test_plan_deploy_and_rollback_first_say_what_becomes_public() -> None:
+    def shop(**port: object) -> Json:
+        web = {"image": "web", "ports": {"http": {"target": 80, **port}}}
+        return {"name": "shop", "type": "service", "groups": {"web": web}}
+
+    notice = "groups.web.ports.http: makes port 80 public at port 8080 of every node"
+    async with served() as api:
+
+        async def warnings(path: str, body: Json, status: int = 200) -> Json:
+            async with api.client.post(path, json=body) as response:
+                return (await read(response, status))["warnings"]
+
+        await warnings("/v1/jobs", shop(), 201)
+        assert (await warnings("/v1/jobs/plan", shop(publish=8080)))[0] == notice
+        assert (await warnings("/v1/jobs", shop(publish=8080)))[0] == notice
+        assert await warnings("/v1/jobs", shop()) == []
+        async with api.client.get("/v1/jobs/shop/versions") as response:
+            versions = (await read(response, 200))["items"]
+        assert [version["exposes"] for version in versions] == [[], [notice], []]
+        assert await warnings("/v1/jobs/shop/rollback", {"version": 2}) == [notice]

@@ -163,7 +163,7 @@ def test_wait_for_job_does_not_expect_a_completed_task_to_be_running() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("in the job file: groups.vote.ports.80.host = 0 (now 8080): any free one",
+        ('in the job file: groups.vote.ports.80.host = "any" (now 8080): a free one',
          "in the compose file: services.vote.ports: leave out 8080, and any free port is taken"),
         ("groups.vote.ports.80.publish: port 80/tcp is published by job shop",
          "services.vote.ports: port 80/tcp is published by job shop"),

@@ -1,0 +1,239 @@
+"""Decide what a job exposes to clients outside the cluster.
+
+Nothing is public unless the job file says so, with `publish`, `host` or `ingress`. `openings` is
+the only function that reads these keys for that purpose. The firewall, the proxy and the plan all
+start from its result.
+
+During a rollout, a client reaches a task only if both the task's own version and the newest version
+allow it. Closing a port therefore takes effect at once, and opening one never exposes a task that
+was not meant for it. Versions are compared by port numbers, because names can be swapped.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+from msgspec.structs import replace
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
+from cube.model.levels import SINCE
+from cube.model.network.ingress import site_name, site_port
+from cube.model.parsing.addresses import is_loopback
+from cube.model.task import Task
+
+# Below this level, most ports without `host` or `publish` were public. See `with_any_ports`.
+PRIVATE_PORTS_LEVEL = SINCE["PortSpec.any_host"]
+
+
+class Way(enum.Enum):
+    """The route that a client takes to a task."""
+
+    PUBLISH = enum.auto()  # a port of every node
+    HOST = enum.auto()  # a port of the task's node
+    SITE = enum.auto()
+
+
+class Opening(msgspec.Struct, frozen=True, gc=False):
+    """One way from outside the cluster to a group's port.
+
+    `name` is the port's name, or empty for a site that leads to the image's port. `number` is the
+    first port on the host, or 0 if it is assigned to each task or the opening is a site.
+    """
+
+    way: Way
+    name: str
+    port: PortSpec
+    number: int = 0
+    site: str = ""
+
+    def allows(self, other: Opening) -> bool:
+        """Return True if this port opens the same number or the same target as `other` does."""
+        mine, theirs = self.port, other.port
+        if self.site or mine.protocol is not theirs.protocol:
+            return False
+        if mine.address not in ("", theirs.address):
+            return False
+        if self.number and self.number == other.number:
+            return True
+        return mine.target == theirs.target if mine.target else self.name == other.name
+
+
+def openings(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> list[Opening]:
+    """Return everything that the group exposes in a cluster at this feature level."""
+    if group is None:
+        return []
+    if level < PRIVATE_PORTS_LEVEL:
+        group = _with_any_ports(group)
+    found = []
+    for name, port in sorted(group.ports.items()):
+        if port.publish:
+            found.append(Opening(Way.PUBLISH, name, port, port.publish))
+        is_wanted = port.host or port.any_host or port.address or is_on_host(group)
+        if is_wanted and not (port.address and is_loopback(port.address)):
+            found.append(Opening(Way.HOST, name, port, port.host))
+    name = site_port(group)
+    port = group.ports.get(name, PortSpec())
+    return found + [
+        Opening(Way.SITE, name, port, site=str(site_name(site))) for site in group.ingress
+    ]
+
+
+def is_on_host(group: GroupSpec) -> bool:
+    """Return True if the tasks use the host's network, where Cube cannot close their ports."""
+    return group.driver is DriverName.PROCESS or group.docker.network_mode == "host"
+
+
+def newest_group(job: Job, name: str) -> GroupSpec:
+    """Return the group's spec from the newest job version that has the group."""
+    for entry in reversed(job.versions):
+        if name in entry.spec.groups:
+            return entry.spec.groups[name]
+    return GroupSpec()
+
+
+def public_host_ports(own: list[Opening], newest: list[Opening]) -> dict[str, int]:
+    """Map the names of a task's public host ports to their lengths, which are 1 except for ranges.
+
+    `own` holds the openings of the task's version.
+    """
+    return {
+        mine.name: min(mine.port.count, count)
+        for mine in own
+        if mine.way is Way.HOST
+        and (count := max([one.port.count for one in newest if one.allows(mine)], default=0))
+    }
+
+
+def public_ports_of(state: ClusterState, task: Task) -> dict[str, int]:
+    """Return public_host_ports() for a single task."""
+    job = state.jobs.get(task.job_id)
+    if job is None or not task.ports:
+        return {}
+    newest = newest_group(state.jobs.get(job.parent, job), task.group)
+    return public_host_ports(
+        openings(job.group_of(task), state.level), openings(newest, state.level)
+    )
+
+
+def serving_port(own: list[Opening], wanted: Opening) -> Opening | None:
+    """Return the opening of a task's version that may receive the clients of `wanted`, if any.
+
+    `wanted` is a published port or a site of the newest version.
+    """
+    able = [
+        mine
+        for mine in own
+        if (wanted.site and mine.site == wanted.site)
+        or (mine.allows(wanted) and mine.port.count >= wanted.port.count)
+    ]
+    return min(
+        able,
+        key=lambda mine: (
+            (mine.site, mine.number) != (wanted.site, wanted.number),
+            mine.name != wanted.name,
+        ),
+        default=None,
+    )
+
+
+def loopback_ports(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> set[str]:
+    """Return the ports that a container outside the task network must bind to loopback.
+
+    Cube's firewall does not protect such a container. A site's port is not among them, because the
+    proxies have no other way to reach it.
+    """
+    if group is None or group.driver is not DriverName.DOCKER or level < PRIVATE_PORTS_LEVEL:
+        return set()
+    return group.ports.keys() - {opening.name for opening in openings(group)}
+
+
+def with_any_ports(spec: JobSpec) -> JobSpec:
+    """Return a spec from below PRIVATE_PORTS_LEVEL with `host = "any"` wherever that was implied."""
+    groups = {name: _with_any_ports(group) for name, group in spec.groups.items()}
+    return spec if groups == spec.groups else replace(spec, groups=groups)
+
+
+def _with_any_ports(group: GroupSpec) -> GroupSpec:
+    def is_implied(name: str, port: PortSpec) -> bool:
+        if port.host or port.publish or is_on_host(group):
+            return False
+        if port.address:
+            return not is_loopback(port.address)
+        return not group.internal and not (group.ingress and name == site_port(group))
+
+    ports = {
+        name: replace(port, any_host=True) if is_implied(name, port) else port
+        for name, port in group.ports.items()
+    }
+    return replace(group, ports=ports)
+
+
+def for_level(spec: JobSpec, level: int) -> JobSpec:
+    """Return the spec without `host = "any"` if the cluster's level still implies it."""
+    if level >= PRIVATE_PORTS_LEVEL:
+        return spec
+    groups = {
+        name: replace(group, ports={n: replace(p, any_host=False) for n, p in group.ports.items()})
+        for name, group in spec.groups.items()
+    }
+    return replace(spec, groups=groups)
+
+
+def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
+    """Return a `path: message` sentence for everything that `new` exposes and `old` does not.
+
+    Ports that become private although the file still names them follow, because a file that was
+    written for an older release does that without having changed.
+    """
+    opened, closed = [], []
+    for name, group in sorted(new.groups.items()):
+        former = old.groups.get(name)
+        before, after = openings(former, level), openings(group, level)
+        if is_on_host(group) and not (former and is_on_host(former)):
+            opened.append(
+                f"groups.{name}: makes public every port that the tasks listen on, because they "
+                "use the host's network"
+            )
+        opened += [
+            f"groups.{name}.{'ingress' if one.site else f'ports.{one.name}'}: {_describe(one)}"
+            for one in after
+            if not any(_covers(known, one) for known in before)
+        ]
+        private = group.ports.keys() - {one.name for one in after if not one.site}
+        closed += [
+            f"groups.{name}.ports.{one.name}: is no longer public; to keep it open on a free port "
+            'of the host, write host = "any"'
+            for one in before
+            if one.port.any_host and one.name in private and not group.ports[one.name].address
+        ]
+    return opened + closed
+
+
+def _covers(known: Opening, new: Opening) -> bool:
+    """Return True if `new` gives no client anything that it did not get through `known`."""
+    old, port = known.port, new.port
+    is_same_way = known.way is new.way or (known.way, new.way) == (Way.PUBLISH, Way.HOST)
+    return (
+        is_same_way
+        and (known.site, known.number) == (new.site, new.number)
+        and (old.protocol, old.target) == (port.protocol, port.target)
+        and (bool(port.target or new.number or new.site) or known.name == new.name)
+        and (bool(new.site) or (old.address in ("", port.address) and old.count >= port.count))
+    )
+
+
+def _describe(opening: Opening) -> str:
+    port = opening.port
+
+    def numbers(first: int) -> str:
+        span = f"ports {first}-{first + port.count - 1}" if port.count > 1 else f"port {first}"
+        return f"{span}/udp" if port.protocol is Protocol.UDP else span
+
+    what = numbers(port.target) if port.target else "the service"
+    if opening.site:
+        return f"makes {what} public at https://{opening.site}"
+    where = "every node" if opening.way is Way.PUBLISH else port.address or "each task's node"
+    at = numbers(opening.number) if opening.number else "a free port"
+    return f"makes {what} public at {at} of {where}"

@@ -1,0 +1,232 @@
+"""Tests that a container's port is public only if its file says so."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.compose.project import Composed, parse_compose
+from cube.compose.surroundings import ProjectInputs
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.model import commands as c
+from cube.model.errors import BadConfig
+from cube.model.ids import NodeId
+from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
+from cube.model.levels import LEVEL, usable
+from cube.model.network.addressing import Mesh
+from cube.model.network.exposure import for_level, notices
+from cube.model.outcome import JobAccepted, Rejected
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.scheduler.restart import up_to_date
+from cube.sites.core.proxy_config import SitePlanner
+from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
+from tests.support.builders import job
+
+pytestmark = pytest.mark.promise("P1")
+
+BARE, ANY = PortSpec(80), PortSpec(80, any_host=True)
+ROUTE = """
+    labels:
+      - traefik.http.routers.wiki.rule=Host(`wiki.example.com`)
+      - traefik.http.services.wiki.loadbalancer.server.port=8000
+      - traefik.http.middlewares.login.basicauth.users=admin:hash
+"""
+LOGIN = "      - traefik.http.routers.wiki.middlewares=login\n"
+SITE = "x-cube: {ingress: [a.org], ports: {http: {target: 8000}}}"
+
+
+def compose(lines: str) -> JobSpec:
+    text = f"services:\n  web:\n    image: busybox\n    {lines.strip()}\n"
+    found = parse_compose(text.encode(), ProjectInputs(project="shop"))
+    assert isinstance(found, Composed)
+    return found.spec
+
+
+def web(port: PortSpec | None = None, **changes: Any) -> GroupSpec:
+    return container(ports={} if port is None else {"http": port}, **changes)
+
+
+def shop(group: GroupSpec) -> JobSpec:
+    return job("shop", {"web": group})
+
+
+def running(spec: JobSpec, level: int = LEVEL) -> MeshCluster:
+    cluster = MeshCluster("n1")
+    cluster.state = msgspec.structs.replace(cluster.state, level=level)
+    cluster.submit(spec)
+    cluster.run("shop", "web", "n1")
+    return cluster
+
+
+def public_targets(cluster: MeshCluster) -> list[int]:
+    return [port.endpoint.port for port in cluster.plan("n1").host_ports if not port.is_private]
+
+
+def upstreams(cluster: MeshCluster) -> list[str]:
+    return [
+        to for site in SitePlanner(NodeId("id-n1")).plan(cluster.state) for to in site.upstreams
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        (f'expose: ["8000", "9000", "53/udp", "7000-7001"]\n    {SITE}', []),
+        (f'expose: ["9000:9000"]\n    {SITE}', []),
+        (f'expose: ["9000"]\n{ROUTE}', []),
+        (f'expose: ["9000"]\n    ports: ["7000"]\n    {SITE}', [7000]),
+        ('ports: ["80", "53/udp", "127.0.0.1::90"]', [53, 80]),
+        ("x-cube: {ports: {metrics: {target: 9100}}}", []),
+        ("x-cube: {ports: {metrics: {target: 9100, host: any}}}", [9100]),
+    ],
+)
+def test_compose_service_opens_only_the_host_ports_that_its_file_publishes(
+    lines: str, expected: list[int]
+) -> None:
+    cluster = running(compose(lines))
+    assert public_targets(cluster) == expected
+    assert cluster.plan("n1").published == ()
+
+
+@pytest.mark.parametrize("level", [4, LEVEL])
+def test_adding_a_login_to_a_route_leaves_no_way_to_the_old_tasks(level: int) -> None:
+    cluster = running(compose(ROUTE), level)
+    assert upstreams(cluster)
+    cluster.submit(compose(ROUTE + LOGIN))
+    assert (public_targets(cluster), upstreams(cluster)) == ([], [])
+
+
+def test_removing_a_login_serves_only_the_tasks_of_the_new_version() -> None:
+    cluster = running(compose(ROUTE + LOGIN))
+    cluster.submit(compose(f"deploy: {{replicas: 2}}{ROUTE}"))
+    assert upstreams(cluster) == []
+    [new] = cluster.assign("shop", "web", [1], "n1")
+    cluster.report(new, "running")
+    assert upstreams(cluster) == [f"{address(new, 1)}:8000"]
+
+
+def test_published_port_stays_with_the_old_tasks_when_its_name_and_target_change() -> None:
+    cluster = running(compose('ports: ["8080:80"]'))
+    cluster.submit(compose('ports: ["8080:81"]'))
+    [published] = cluster.plan("n1").published
+    assert [endpoint.port for endpoint in published.endpoints] == [80]
+
+
+@pytest.mark.parametrize(
+    ("group", "expected"),
+    [
+        (web(BARE), "127.0.0.1"),
+        (web(BARE, docker=DockerOptions(network_mode="bridge")), "127.0.0.1"),
+        (web(ANY), ""),
+        (web(PortSpec(80, publish=8080)), ""),
+        (web(BARE, ingress=("a.org",)), ""),
+        (web(BARE, docker=DockerOptions(network_mode="host")), ""),
+    ],
+)
+def test_node_without_the_task_network_binds_private_ports_to_loopback(
+    group: GroupSpec, expected: str
+) -> None:
+    cluster = MeshCluster(mesh_facts("n1", mesh=Mesh()))
+    cluster.submit(shop(group))
+    assert cluster.run("shop", "web", "n1")[0].ports[0].address == expected
+
+
+@pytest.mark.parametrize("sites", [((), ("a.org",)), (("a.org",), ())])
+def test_site_change_replaces_only_the_tasks_outside_the_task_network(
+    sites: tuple[tuple[str, ...], ...],
+) -> None:
+    cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
+    cluster.submit(shop(web(BARE, count=2, ingress=sites[0])))
+    tasks = cluster.run("shop", "web", "n1", "n2")
+    cluster.submit(shop(web(BARE, count=2, ingress=sites[1])))
+    assert [up_to_date(cluster.state.jobs[task.job_id], task) for task in tasks] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("group", "expected"),
+    [
+        (web(BARE), [80]),
+        (web(BARE, ingress=("a.org",)), []),
+        (web(BARE, internal=True), []),
+        (web(PortSpec(80, publish=8080)), []),
+    ],
+)
+def test_stored_version_keeps_its_meaning_when_the_level_rises(
+    group: GroupSpec, expected: list[int]
+) -> None:
+    cluster = running(shop(group), level=4)
+    assert public_targets(cluster) == expected
+    cluster.do(c.RaiseLevel(LEVEL))
+    assert public_targets(cluster) == expected
+    cluster.do(c.RestartJob("shop"))
+    assert public_targets(cluster) == expected
+
+
+def test_unchanged_file_closes_its_bare_port_after_the_upgrade_and_says_so() -> None:
+    cluster = running(shop(web(BARE)), level=4)
+    cluster.do(c.RaiseLevel(LEVEL))
+    [stored] = cluster.state.jobs.values()
+    [notice] = notices(stored.spec, shop(web(BARE)), LEVEL)
+    assert notice.startswith("groups.web.ports.http: is no longer public")
+    cluster.submit(shop(web(BARE)))
+    assert public_targets(cluster) == []
+    cluster.do(c.RollBackJob("shop", 1))
+    assert public_targets(cluster) == [80]
+
+
+@pytest.mark.parametrize(
+    ("port", "is_granted"), [(BARE, True), (PortSpec(80, address="::1"), False)]
+)
+def test_application_keeps_the_right_to_assigned_ports_only_if_it_used_them(
+    port: PortSpec, is_granted: bool
+) -> None:
+    cluster = running(shop(web(port)), level=4)
+    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    cluster.do(c.RaiseLevel(LEVEL))
+    assert isinstance(cluster.do(c.RestartJob("shop")), JobAccepted)
+    assert isinstance(cluster.submit(shop(web(ANY))), JobAccepted if is_granted else Rejected)
+
+
+def test_any_is_not_proposed_while_a_node_may_run_an_older_release() -> None:
+    state = running(shop(web()), level=4).state
+    assert isinstance(usable(state, ChangeApp("shop", AppAction.GRANT, ("port=any",))), str)
+    assert for_level(shop(web(ANY)), state.level) == shop(web(BARE))
+
+
+def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None:
+    tree: Any = render(shop(web(ANY)))
+    assert parse_tree(tree).groups["web"].ports == {"http": ANY}
+    tree["groups"]["web"]["ports"]["http"]["host"] = "all"
+    with pytest.raises(BadConfig, match='a number, or "any"'):
+        parse_tree(tree)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (web(), web(BARE), ""),
+        (web(BARE), web(ANY), "port 80 public at a free port of each task's node"),
+        (web(), web(PortSpec(53, 0, Protocol.UDP, 53)), "port 53/udp public at port 53/udp of every node"),
+        (web(PortSpec(80, 81)), web(PortSpec(80, publish=81)), "port 80 public at port 81 of every node"),
+        (web(PortSpec(80, publish=81)), web(PortSpec(80, 81)), ""),
+        (web(PortSpec(80, 81)), web(PortSpec(90, 81)), "port 90 public at port 81 of each task's node"),
+        (web(PortSpec(80, 81, address="::1")), web(PortSpec(80, 81, address="10.0.0.1")),
+         "port 80 public at port 81 of 10.0.0.1"),
+        (web(PortSpec(80, 81)), web(PortSpec(80, 81, address="10.0.0.1")), ""),
+        (web(PortSpec(80, 81)), web(PortSpec(80, 81, count=2)),
+         "ports 80-81 public at ports 81-82 of each task's node"),
+        (web(ANY), container(ports={"renamed": ANY}), ""),
+        (web(BARE), web(BARE, ingress=("a.org/x",)), "port 80 public at https://a.org/x"),
+        (web(BARE, ingress=("a.org",)), web(BARE), ""),
+        (web(), web(docker=DockerOptions(network_mode="host")),
+         "public every port that the tasks listen on, because they use the host's network"),
+    ],
+)  # fmt: skip
+def test_notice_names_what_a_new_version_makes_public(
+    old: GroupSpec, new: GroupSpec, expected: str
+) -> None:
+    found = [notice.partition(": makes ")[2] for notice in notices(shop(old), shop(new), LEVEL)]
+    assert found == ([expected] if expected else [])
