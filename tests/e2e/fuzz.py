@@ -33,7 +33,7 @@ from tests.e2e.harness import TestCluster, wait_for
 
 schemathesis.serializer.alias("application/x-tar", "application/octet-stream")
 
-ROLES = ("nobody", "viewer", "deployer", "operator")
+ROLES = ("nobody", "metrics", "viewer", "deployer", "operator")
 TRANSIENT_STATUSES = {503, 504, 507}  # the only 5xx statuses that a request may cause
 REQUEST_TIMEOUT_S = 30.0
 CHECKS = [
@@ -215,7 +215,7 @@ def target(directory: Path) -> Iterator[Target]:
             "nobody": "",
             "operator": (node.directory / "operator-token").read_text().strip(),
         }
-        for role in ("viewer", "deployer"):
+        for role in ("metrics", "viewer", "deployer"):
             found.tokens[role] = found.ask("POST", "/v1/tokens", {"role": role})["token"]
         yield found
     finally:
@@ -301,6 +301,8 @@ class Fuzz:
         checks = [*CHECKS, *([negative_data_rejection] if self.strict else [])]
         case.validate_response(response, checks=checks, headers=headers)
         assert status < 500 or status in TRANSIENT_STATUSES, f"{role} got {status}: {response.text}"
+        if role == "metrics" and "format=prometheus" in response.request.url:
+            return  # the role may read scrape targets; see test_api_auth.py
         if ROLES.index(role) < ROLES.index(required_role):
             assert status in (401, 403), f"{role} got {status}"
         elif response.request.headers.get("Authorization") == headers.get(

@@ -206,7 +206,9 @@ async def test_app_token_backs_up_its_volume_and_sees_only_its_own_results(api: 
     api.world.do(
         AdvanceVolumeOperation(id_, OperationStep.FAILED, VolumeFailure(FailureCode.NO_PASSWORD))
     )
-    assert "'step': 'failed'" in str(await api.get(f"/v1/volume-operations/{id_}", **bearer(SHOP)))
+    assert "'step': 'failed'" in str(
+        await api.get(f"/v1/volume-operations/{id_}", 200, **bearer(SHOP))
+    )
     await api.get(f"/v1/volume-operations/{foreign}", 404, **bearer(SHOP))
     await api.get("/v1/volumes/bank_db/history", 404, **bearer(SHOP))
     history = (await run_as(api, SHOP, "volume history shop_db")).out
