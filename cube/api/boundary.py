@@ -229,6 +229,7 @@ def make_handler(route: Route) -> Answer:
                     call.recheck_access()
                 if route.path in local_view.PATHS:
                     call.correct_state()
+            await call.prepare_state()
             response = await route.answer(call)
             request[INDEX] = call.state.index
             _compress_if_large(request, response)

@@ -31,10 +31,19 @@ from cube.api.recorded_metrics import RecordedMetrics
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
 from cube.api.security.app_scope import role_for_apps, view_for
-from cube.api.security.auth import Access, Identity, Role, check_node, recheck_access, share_of
+from cube.api.security.auth import (
+    Access,
+    CallerKind,
+    Identity,
+    Role,
+    check_node,
+    recheck_access,
+    share_of,
+)
 from cube.api.security.browsers import NodePages
 from cube.api.security.sign_in_codes import SignInCodes
 from cube.api.security.tunnel_audit import RecentTunnels
+from cube.api.security.viewer_scope import ViewerStates
 from cube.api.slots import JobSlots, SlotsOfJobs, slots_of_job_fast
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
@@ -244,6 +253,7 @@ class Api:
         self.forecasts: Latest[Forecast] = Latest(clock)
         self.slots = SlotsOfJobs()
         self.local_view = LocalView(cluster)
+        self.viewer_states = ViewerStates()
         self.rendered = RenderedTasks()
         self.nodes_in_order = Derived(nodes_in_order)
         self.nodes_by_member = Derived(nodes_by_member)
@@ -259,15 +269,12 @@ class Api:
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or RecordedMetrics()
         self.note = note  # audits a write that bypasses the log; False if it was only counted
-        self.note_use = note_use
         self.sign_ins = SignInCodes()
         self.tunnels = RecentTunnels()
-        self.diagnose = diagnose
-        self.sender = sender
+        self.note_use, self.diagnose, self.sender = note_use, diagnose, sender
         # tasks that serve streams; cancelled at shutdown
         self.long_requests: set[asyncio.Task[object]] = set()
-        self._request_prefix = new_id()[:8]
-        self._request_number = 0
+        self._request_prefix, self._request_number = new_id()[:8], 0
 
     def now_ms(self) -> int:
         """Return the later of this host's time and the cluster's time.
@@ -309,17 +316,21 @@ class Call:
     def state(self) -> ClusterState:
         """Return the part of the cluster state that the caller may see.
 
-        An application token sees only its application's part. Other callers see the whole state.
+        An application token sees only its application's part, and a viewer sees no variable's
+        value. Other callers see the whole state.
         """
-        if not self.identity.app:
-            return self._state
         if self._view is None:
-            self._view = view_for(self._state, self.identity.app)
+            state = self.api.viewer_states.of(self._state) if self.is_viewer else self._state
+            self._view = view_for(state, self.identity.app) if self.identity.app else state
         return self._view
 
     @state.setter
     def state(self, state: ClusterState) -> None:
         self._state, self._view = state, None
+
+    @property
+    def is_viewer(self) -> bool:
+        return self.identity.kind is CallerKind.VIEWER and bool(self.identity.token_id)
 
     @property
     def whole_state(self) -> ClusterState:
@@ -382,6 +393,11 @@ class Call:
     def correct_state(self) -> None:
         """Add to `state` what this node knows but cannot record, if it has no quorum."""
         self.state = self.api.local_view.of(self._state, self.api.now_ms())
+
+    async def prepare_state(self) -> None:
+        """Compute a viewer's `state` on a thread, if that may take long. May raise Problem."""
+        if self.is_viewer and self.api.viewer_states.may_be_slow(self._state):
+            await self.in_thread(lambda: self.state)
 
     async def catch_up(self) -> None:
         """Update `state` to include every write acknowledged so far. May raise Unavailable."""

@@ -349,15 +349,16 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
     # deployer would add no protection.
     noun = f"/v1/{kind.value}s"
     named = f"{noun}/{{name}}"
+    options = ("except", "confidential") if kind is StoredKind.CONFIG else ("except",)
     return (
         _route("GET", noun, _VIEWER, _PAGE, secrets_and_configs.list_all(kind)),
         _route(
-            "POST", noun, _DEPLOYER, _WRITE, secrets_and_configs.make(kind), "except", versioned=True,
+            "POST", noun, _DEPLOYER, _WRITE, secrets_and_configs.make(kind), *options, versioned=True,
             body=secrets_and_configs.NamedBody, statuses=(201, 200),
         ),
         _route("GET", named, _VIEWER, _READ, secrets_and_configs.show(kind)),
         _route(
-            "PUT", named, _DEPLOYER, _WRITE, secrets_and_configs.put(kind), "except", versioned=True,
+            "PUT", named, _DEPLOYER, _WRITE, secrets_and_configs.put(kind), *options, versioned=True,
             body=secrets_and_configs.BODY, statuses=(201, 200),
         ),
         _route("DELETE", named, _DEPLOYER, _WRITE, secrets_and_configs.remove(kind)),

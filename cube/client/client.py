@@ -181,16 +181,25 @@ class Client(NotificationClient, VolumeClient):
         return self.read_raw(self.stored_path("config", name) + "/value", **query)
 
     def store(
-        self, kind: str, name: str, value: bytes, version: int | None = None, except_job: str = ""
+        self,
+        kind: str,
+        name: str,
+        value: bytes,
+        version: int | None = None,
+        except_job: str = "",
+        *,
+        is_confidential: bool = False,
     ) -> StoredChanged:
         """Store a new version of a secret or config.
 
         If `version` is given and is not the current version, raise ApiProblem 412. A `version` of 0
         means that the secret or config must not exist yet. The job `except_job` is not redeployed,
-        because the caller is about to submit it.
+        because the caller is about to submit it. Viewers cannot read a confidential config.
         """
         headers = {"Content-Type": "application/octet-stream", **_precondition(version)}
         path, query = self.stored_path(kind, name), given(**{"except": except_job})
+        if is_confidential:
+            query["confidential"] = "1"
         return self._write("PUT", path, StoredChanged, value, headers, query)
 
     def compare_secret(self, name: str, value: bytes) -> SecretCompared:

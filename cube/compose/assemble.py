@@ -98,6 +98,7 @@ class Assembly:
                 ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
                 root = ready if root is None else settled(merged_file(root, ready))
         interpolation.note_unset(self._reading.note)
+        self._reading.filled |= interpolation.filled
         if root is not None:
             root = settled(root)
             self._include(root, project)

@@ -41,6 +41,7 @@ class Interpolation:
     `variables` is None if there is no environment, as in the API. Unset variables expand to an
     empty string. `unset` maps each unset variable to the paths of the values that use it.
     `assumed` is filled as described for Composed.assumed.
+    `filled` maps each result that contains the values of variables to those variables.
     """
 
     def __init__(
@@ -54,6 +55,8 @@ class Interpolation:
         self._variables = variables
         self._chars = 0
         self.unset: dict[str, list[str]] = {}
+        self.filled: dict[str, dict[str, str]] = {}
+        self._used: dict[str, str] = {}  # the variables in the current text
 
     def tree(self, path: str, value: object) -> object:
         """Return a copy of the tree with all strings interpolated.
@@ -70,6 +73,7 @@ class Interpolation:
 
     def text(self, path: str, text: str) -> str:
         """Return the interpolated text. On failure, record an error and return the original text."""
+        self._used = {}
         try:
             if len(text) > VALUE_CHARS_MAX:
                 raise _InterpolationError(
@@ -85,6 +89,8 @@ class Interpolation:
                 path, "the values of this file are too long once variables are replaced"
             )
             return ""
+        if self._used:
+            self.filled.setdefault(result, {}).update(self._used)
         return result
 
     def note_unset(self, note: Callable[[str, str], None]) -> None:
@@ -146,12 +152,14 @@ class Interpolation:
             self._assumed.setdefault(name, f"{path} uses the file's default")
         match operator[-1]:
             case "-":
-                return str(value) if is_set else self._substitute(path, operand, depth + 1)
+                if is_set:
+                    return self._use(name, str(value))
+                return self._substitute(path, operand, depth + 1)
             case "+":
                 return self._substitute(path, operand, depth + 1) if is_set else ""
             case _:
                 if is_set:
-                    return str(value)
+                    return self._use(name, str(value))
                 message = self._substitute(path, operand, depth + 1) or "a value is required"
                 raise _InterpolationError(
                     f"{name} is not set: {message[:200]}", f"set {name}, or write it into .env"
@@ -166,7 +174,12 @@ class Interpolation:
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)
             self._assumed.setdefault(name, f"it is empty in {path}")
-        return self._variables.get(name, "")
+        return self._use(name, self._variables.get(name, ""))
+
+    def _use(self, name: str, value: str) -> str:
+        if value:
+            self._used[name] = value
+        return value
 
 
 def _closing_brace(text: str, start: int) -> int:

@@ -18,6 +18,7 @@ class ValueToStore(msgspec.Struct, frozen=True):
     origin: str
     # True if the value's source (`origin`) is a path relative to the compose file
     is_file: bool = False
+    is_confidential: bool = False  # True for a config that contains the value of a variable
 
     def __repr__(self) -> str:
         return f"ValueToStore({self.ref}, {len(self.data)} bytes)"

@@ -33,6 +33,7 @@ from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import GROUPS_MAX, NETWORK_FS_TYPES, JobSpec, MountSpec, MountType, PortSpec
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
+from cube.model.security.variables import embedded_values, may_be_password
 from cube.model.storage.stored_values import StoredKind
 
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
@@ -124,14 +125,20 @@ def parse_project(
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
     builds = order_builds(reading, reading.builds)
     written = _spec(reading)
-    spec = add_sites(reading, written)
+    spec = _with_confidential(reading, add_sites(reading, written))
     routed = {
         name: group.ports
         for name, group in written.groups.items()
         if group.ingress != spec.groups[name].ingress
     }
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
-    to_store = tuple(reading.to_store[ref] for ref in sorted(reading.to_store))
+    dotenvs = {inputs.files.get(DOTENV), *reading.env_files}  # a service may also mount these
+    to_store = tuple(
+        msgspec.structs.replace(value, is_confidential=True)
+        if ref.kind is StoredKind.CONFIG and value.data and value.data in dotenvs
+        else value
+        for ref, value in sorted(reading.to_store.items())
+    )
     return Composed(
         spec,
         notes,
@@ -144,6 +151,13 @@ def parse_project(
         project,
         assumed | reading.assumed,
     )
+
+
+def _with_confidential(reading: Reading, spec: JobSpec) -> JobSpec:
+    """Return the job with the values of variables that its nodes must hide in messages."""
+    used = (item for variables in reading.filled.values() for item in variables.items())
+    values = embedded_values(spec, (value for name, value in used if may_be_password(name, value)))
+    return msgspec.structs.replace(spec, confidential=tuple(sorted({*spec.confidential, *values})))
 
 
 def _assemble(

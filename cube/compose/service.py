@@ -128,6 +128,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
         data = reading.file(file, path, required=required)
         if data is None:
             continue
+        reading.env_files.add(data)
         found = read_dotenv(
             file,
             data,

@@ -93,7 +93,9 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
         if value is None:
             reading.errors.add(path, f"the variable {shown(text)} is not set")
     if data is not None:
-        add_value(reading, path, ValueToStore(ref, data, source, key == "file"))
+        has_variable = key == "environment" or (key == "content" and text in reading.filled)
+        is_confidential = has_variable and ref.kind is StoredKind.CONFIG
+        add_value(reading, path, ValueToStore(ref, data, source, key == "file", is_confidential))
 
 
 def add_value(reading: Reading, path: str, value: ValueToStore) -> bool:

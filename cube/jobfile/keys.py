@@ -52,9 +52,11 @@ from cube.jobfile.values import (
 from cube.jobfile.volumes import VOLUME, VOLUME_NAME
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import (
+    ARGV_MAX,
     CHECKS_MAX,
     COUNT_MAX,
     GROUPS_MAX,
+    JOB_BYTES_MAX,
     LOST_AFTER_MS_MIN,
     MOUNTS_MAX,
     CronSpec,
@@ -424,6 +426,15 @@ JOB = Section(
         applies=lambda job: job.external,
         help="The secrets and configs that the job does not own. They are kept when it is purged.",
         example='["secret/smtp"]',
+    ),
+    Key(
+        "confidential",
+        type=Texts(ARGV_MAX, lines=True, bytes_max=JOB_BYTES_MAX),
+        after="meta",
+        applies=lambda job: job.confidential,
+        help="Passwords inside commands and longer values, which are hidden in events and "
+        "notifications. For a compose file, Cube lists the values of the variables here.",
+        example='["s3cr3t"]',
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
     Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),

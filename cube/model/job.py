@@ -519,6 +519,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     cron: CronSpec | None = None
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
+    confidential: tuple[str, ...] = ()  # see cube.model.security.variables
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""

@@ -47,6 +47,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.disposable": 5,
     "GroupSpec.time_limit_ms": 5,
     "Job.forgotten": 5,
+    "JobSpec.confidential": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
     "NoteTokenUse": 5,
@@ -65,6 +66,8 @@ SINCE: dict[str, int] = {
     "Standby.image_differs": 5,
     "Standby.missing_image": 5,
     "StartOneOff.time_limit_ms": 5,
+    "StoreVersion.is_confidential": 5,
+    "Stored.is_confidential": 5,
     "Task.has_lost_health": 5,
     "TaskReport.stopped_for_ms": 5,
     "TokenRecord.made_by": 5,
@@ -82,6 +85,8 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
+# Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
+CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped
 # instead of causing a rejection. A rejection would stop all task placement. It would also prevent a

@@ -86,4 +86,6 @@ def one_off_spec(
         ingress_image_port=False,
         middlewares=(),
     )
-    return JobSpec(spec.name, JobType.BATCH, {name: group}, spec.priority)
+    return JobSpec(
+        spec.name, JobType.BATCH, {name: group}, spec.priority, confidential=spec.confidential
+    )

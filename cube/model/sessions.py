@@ -112,6 +112,7 @@ _COPY_PROGRAM_CHARS_MAX = 30
 # maximum length of each field that describes the caller; a token's description has up to 200
 # characters
 CALLER_CHARS_MAX = 250
+_AFTER_PROGRAM = re.compile(r"([\s=]).+", re.DOTALL)
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -125,7 +126,8 @@ def program_of(order: ExecOrder) -> str:
     if not order.argv:
         return "the group's command"
     if order.files is None:
-        return one_line(order.argv[0], PROGRAM_CHARS_MAX)
+        # By mistake, the first word may be `NAME=VALUE` or a whole quoted command line.
+        return one_line(_AFTER_PROGRAM.sub(r"\1…", order.argv[0]), PROGRAM_CHARS_MAX)
     name, path = order.argv[0][:_COPY_PROGRAM_CHARS_MAX], order.files.path
     description = f"{name} (cube cp {order.files.action} {path}"
     return one_line(description, PROGRAM_CHARS_MAX - 1) + ")"

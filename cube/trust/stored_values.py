@@ -20,6 +20,7 @@ from cube.model.security.apps import NameKind, owner_of
 from cube.model.security.redaction import HIDDEN, RedactionBudget, hide_values
 from cube.model.security.rotation import ResealedValue
 from cube.model.security.trust import KEY_BYTES
+from cube.model.security.variables import confidential_values
 from cube.model.storage.repository import PASSWORD_SECRET, parse_password
 from cube.model.storage.stored_values import (
     FINGERPRINT_BYTES,
@@ -138,7 +139,7 @@ class StoredValues:
         )
 
     def hide(self, task_id: TaskId, text: str, now_ms: int) -> str:
-        """Return the text with the secret versions that the task received redacted.
+        """Return the text with the secret versions and the variables that the task received redacted.
 
         Redacting any other value would let the task confirm guesses of it. The whole text is hidden
         if the task's secrets are unknown, or if its application or job has used up its budget.
@@ -148,30 +149,32 @@ class StoredValues:
             return text
         state = self._state()
         task = state.tasks.get(task_id)
-        group = None if task is None else state.group_of(task)
-        if task is None or group is None:
+        job = None if task is None else state.jobs.get(task.job_id)
+        spec = None if task is None or job is None else job.spec_of(task.version)
+        if task is None or spec is None or task.group not in spec.groups:
             has_secrets = any(
                 stored.kind is StoredKind.SECRET and not is_reserved(stored.name)
                 for stored in state.stored.values()
             )
             return HIDDEN if has_secrets else text
         uses, sizes_bytes = state.uses_of(task), {}
-        for ref in refs_in_tasks(group):
+        for ref in refs_in_tasks(spec.groups[task.group]):
             if ref.kind is StoredKind.SECRET:
                 stored = state.stored.get(ref.key)
                 version = None if stored is None else stored.at(uses.get(ref.key, 0))
                 if version is not None:
                     sizes_bytes[LaunchValue(ref, version.version)] = version.size_bytes
+        variables = confidential_values(spec)[task.group]
         if not sizes_bytes:
-            return text
-        job = NameKind.JOB.of(task.job)
-        if not self._budget.spend(owner_of(state.apps, job) or job, sizes_bytes.values(), now_ms):
+            return hide_values(text, (), variables) if variables else text
+        name = NameKind.JOB.of(task.job)
+        if not self._budget.spend(owner_of(state.apps, name) or name, sizes_bytes.values(), now_ms):
             return HIDDEN
         values = []
         for value in sizes_bytes:
             with contextlib.suppress(DriverFailed):  # the task cannot have received it either
                 values.append(self._value(value))
-        return hide_values(text, values)
+        return hide_values(text, values, variables)
 
     def _text(self, value: LaunchValue, what: str) -> str:
         try:

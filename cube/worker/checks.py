@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from http.client import responses
 
 import msgspec
@@ -24,6 +25,7 @@ MESSAGE_CHARS_MAX = 200  # maximum length of a check's output in a task's messag
 # Number of recent results to keep. This is enough for 400 tasks with ten checks each, and takes
 # about 1 MB.
 ANSWERS_MAX = 4_000
+_ORDINARY_PATH = re.compile(r"(/_?[a-z]{0,11}\d?([_.-][a-z]{0,7})?(?=[/?]|$))*")
 
 # These codes mean that the check itself is misconfigured, so the check counts as failed. Other
 # driver errors are unrelated to the task's health and do not count as failures.
@@ -60,11 +62,16 @@ class CheckAnswers:
 def named(probe: Probe, result: ProbeResult) -> ProbeResult:
     """Return the check result with the request added to its message.
 
-    An example message is `GET :8000/healthz → 404`.
+    An example message is `GET :8000/healthz → 404`. The message reaches viewers and notifications,
+    so it quotes no command, no query, and only the ordinary words at the start of a path.
     """
-    if not result.message:
+    check = probe.check
+    if not result.message or check.type is CheckType.EXEC:
         return result
-    message = f"{describe_check(probe.check, probe.target)} → {result.message}"
+    start = _ORDINARY_PATH.match(check.path)
+    path = "" if start is None else start[0]
+    shown = msgspec.structs.replace(check, path=path if path == check.path else f"{path or '/'}…")
+    message = f"{describe_check(shown, probe.target)} → {result.message}"
     return msgspec.structs.replace(result, message=message)
 
 

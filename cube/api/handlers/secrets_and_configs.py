@@ -17,6 +17,7 @@ from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
+from cube.model.levels import CONFIDENTIAL_LEVEL
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.proxy_trust import is_operator
 from cube.model.storage.repository import secret_error
@@ -83,6 +84,12 @@ def show(kind: StoredKind) -> Answer:
 async def show_config_value(call: Call) -> web.StreamResponse:
     """Return a config's value exactly as it was stored."""
     stored = _find(call, StoredKind.CONFIG)
+    if stored.is_confidential and call.is_viewer:
+        raise Problem(
+            "forbidden",
+            f"{stored.ref} contains the value of a variable, which viewers cannot read",
+            hint="use a deployer's token",
+        )
     number = query.integer(call.query, "version", 0, 0)
     version = stored.at(number) if number else stored.newest
     if version is None:
@@ -178,7 +185,8 @@ async def _store(
             raise invalid("value", str(error)) from None
         sent = fingerprint  # a plain digest of the body would let an attacker guess the secret
     spared = call.query.get("except", "")
-    command = StoreVersion(kind, name, data, len(value), fingerprint, expected, spared)
+    is_marked = query.flag(call.query, "confidential") and call.state.level >= CONFIDENTIAL_LEVEL
+    command = StoreVersion(kind, name, data, len(value), fingerprint, expected, spared, is_marked)
     proposed = await call.propose(command, sent)
     outcome = proposed.outcome
     assert isinstance(outcome, StoredAccepted), outcome

@@ -82,6 +82,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "1: a change of the newest version, which keeps its origin and its other images.",
         _FLAG,
     ),
+    "confidential": ("From now on, do not let viewers read any version of this config.", _FLAG),
     "except": ("Do not update this job, though it uses the value.", _TEXT),
     "failed": (
         "The kept output of failed attempts. The default is `include` with `since`, or else `omit`.",

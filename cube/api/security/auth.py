@@ -282,7 +282,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
         raise _unauthenticated("this cluster requires an API token")
     raise Problem(
         "forbidden",
-        _missing_role_message(identity, role),
+        _missing_role_message(identity, role, app_role),
         hint=_NODE_HINT if identity.kind is CallerKind.NODE else _ROLE_HINT,
         actor=identity.actor,
     )
@@ -296,11 +296,14 @@ _ROLE_REQUIREMENTS: Mapping[Role, str] = {
 }
 
 
-def _missing_role_message(identity: Identity, role: Role) -> str:
+def _missing_role_message(identity: Identity, role: Role, app_role: Role | None) -> str:
     """Return a message that names the required role and the caller's actual role."""
+    required = _ROLE_REQUIREMENTS[role]
+    if role is Role.OPERATOR and app_role is Role.DEPLOYER:
+        required += ", or a deployer's token for the job's application (--app)"
     if identity.kind is CallerKind.NODE:
-        return f"{_ROLE_REQUIREMENTS[role]}; without one, this host may only read"
-    return f"{_ROLE_REQUIREMENTS[role]}; {identity.actor} has role {identity.kind}"
+        return f"{required}; without one, this host may only read"
+    return f"{required}; {identity.actor} has role {identity.kind}"
 
 
 def identity_of(

@@ -177,6 +177,18 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
     return keep_volume_names(composed, volume_names(client, composed.spec.name))
 
 
+def for_oldest_node(client: Client, composed: Composed) -> Composed:
+    """Return the job without its marks on confidential values if a node would reject them."""
+    if not composed.spec.confidential and not any(one.is_confidential for one in composed.to_store):
+        return composed
+    from cube.model.levels import CONFIDENTIAL_LEVEL
+
+    if all(node.level >= CONFIDENTIAL_LEVEL for node in client.nodes()):
+        return composed
+    to_store = tuple(replace(one, is_confidential=False) for one in composed.to_store)
+    return replace(composed, spec=replace(composed.spec, confidential=()), to_store=to_store)
+
+
 def with_free_sites(client: Client, composed: Composed) -> Composed:
     """Return the job without the converted routes that the cluster would reject."""
     if not composed.routed:

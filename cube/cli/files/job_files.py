@@ -197,13 +197,19 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     found, format_ = _read(files)
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
-    from cube.cli.files.compose import read_compose, with_existing_volumes, with_free_sites
+    from cube.cli.files.compose import (
+        for_oldest_node,
+        read_compose,
+        with_existing_volumes,
+        with_free_sites,
+    )
     from cube.jobfile.render import render
     from cube.model.job import DriverName
 
     composed = read_compose(found, files.profiles, files.project, client=client)
     if client is not None:
         composed = with_free_sites(client, with_existing_volumes(client, composed))
+        composed = for_oldest_node(client, composed)
     data = json.dumps(render(composed.spec)).encode()
     has_processes = any(
         group.driver is DriverName.PROCESS for group in composed.spec.groups.values()

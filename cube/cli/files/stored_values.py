@@ -23,7 +23,7 @@ class PendingValue(NamedTuple):
     """A secret or config that comes with a job, paired with the stored entry of the same name.
 
     `is_changed` is None if the values cannot be compared, because the viewer role is not permitted
-    to compare secrets.
+    to compare secrets, or configs that contain variables.
     """
 
     value: ValueToStore
@@ -43,9 +43,9 @@ def compare(client: Client, to_store: Sequence[ValueToStore]) -> list[PendingVal
 
 
 def _differs(client: Client, value: ValueToStore) -> bool | None:
-    if value.ref.kind == "config":
-        return client.config_value(value.ref.name) != value.data
     try:
+        if value.ref.kind == "config":
+            return client.config_value(value.ref.name) != value.data
         return not client.compare_secret(value.ref.name, value.data).same
     except ApiProblem as problem:
         # These status codes mean that the token has only the viewer role, or that the agent is too
@@ -86,7 +86,10 @@ def store(
     versions = {item.value.ref: 0 if item.stored is None else item.stored.version for item in seen}
     stored, redeployed_jobs = [], dict[str, None]()
     for item in to_store:
-        changed = client.store(item.ref.kind, item.ref.name, item.data, versions.get(item.ref), job)
+        ref, version = item.ref, versions.get(item.ref)
+        changed = client.store(
+            ref.kind, ref.name, item.data, version, job, is_confidential=item.is_confidential
+        )
         if changed.changed:
             stored.append(f"{item.ref} v{changed.version}")
         redeployed_jobs |= dict.fromkeys(changed.jobs)

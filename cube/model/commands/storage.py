@@ -26,6 +26,7 @@ class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
     fingerprint: bytes = b""
     expected_version: int | None = None
     except_job: str = ""
+    is_confidential: bool = False  # see Stored
 
     def __repr__(self) -> str:
         return f"StoreVersion({self.kind} {self.name}, {self.size_bytes} bytes)"

@@ -11,6 +11,7 @@ from urllib.parse import quote
 HIDDEN = "(hidden)"
 VALUE_CHARS_MIN = 4  # shorter values, such as "1", would match almost any text
 FRAGMENT_CHARS = 8  # fragments of a secret are also hidden if they are at least this long
+LINE_CHARS_MIN = 16  # shorter lines of a variable's value are not hidden by themselves
 CUT_CHARS_MIN = 200  # drivers and health checks never truncate text to less than this length
 # Redaction runs on the event loop and takes up to 4 ms for each KiB of secrets.
 BYTES_PER_S = 32 << 10
@@ -35,18 +36,23 @@ class RedactionBudget:
         return True
 
 
-def hide_values(text: str, values: Iterable[bytes]) -> str:
+def hide_values(text: str, values: Iterable[bytes], variables: Iterable[str] = ()) -> str:
     """Return the text with the secret values hidden.
 
     Individual lines and long fragments of a secret are hidden too. Whitespace is ignored when
     matching, because drivers change it. If the text may have been truncated, a secret's prefix at
-    the end of the text is also hidden.
+    the end of the text is also hidden. Fragments of `variables` are not hidden, because these often
+    contain ordinary words, such as `localhost`.
     """
     positions = [at for at, char in enumerate(text) if not char.isspace()]
     dense = "".join(text[at] for at in positions)
     hidden: set[int] = set()
     forms = {form for value in values for form in _forms(value)}
-    for start, end in _matches(dense, forms, may_be_cut=len(text) >= CUT_CHARS_MIN):
+    may_be_cut = len(text) >= CUT_CHARS_MIN
+    for start, end in itertools.chain(
+        _matches(dense, forms, may_be_cut=may_be_cut) if forms else (),
+        _whole_matches(dense, variables, may_be_cut=may_be_cut),
+    ):
         hidden.update(range(positions[start], positions[end - 1] + 1))
     runs = itertools.groupby(range(len(text)), key=hidden.__contains__)
     return "".join(
@@ -58,6 +64,23 @@ def _forms(value: bytes) -> set[str]:
     """Return the encodings in which programs commonly print the value."""
     text = value.decode(errors="replace")
     return {text, json.dumps(text)[1:-1], quote(value, safe=""), base64.b64encode(value).decode()}
+
+
+def _whole_matches(
+    dense: str, values: Iterable[str], *, may_be_cut: bool
+) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of `dense` that match a value, a long line of one, or one that was cut off."""
+    forms = {form for value in values for form in _forms(value.encode(errors="replace"))}
+    lines = {line for form in forms for line in form.splitlines() if len(line) >= LINE_CHARS_MIN}
+    body = dense.rstrip("…)")  # without what follows a quotation that was cut off
+    for whole in ("".join(form.split()) for form in forms | lines):
+        start = dense.find(head := whole[:VALUE_CHARS_MIN]) if len(whole) >= VALUE_CHARS_MIN else -1
+        while start >= 0:
+            if dense.startswith(whole, start):
+                yield start, start + len(whole)
+            elif may_be_cut and start < len(body) and whole.startswith(body[start:]):
+                yield start, len(body)
+            start = dense.find(head, start + 1)
 
 
 def _matches(dense: str, forms: Iterable[str], *, may_be_cut: bool) -> Iterator[tuple[int, int]]:

@@ -153,6 +153,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     versions: tuple[StoredVersion, ...]
     created_at_ms: int = 0
+    is_confidential: bool = False  # some version of this config has held a variable's value
 
     @property
     def ref(self) -> StoredRef:

@@ -128,6 +128,8 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         return Rejected(RejectReason.CONFLICT, f"{ref} {at}{wanted}")
     origin = FROM_FILES if body.except_job else MANUAL
     if existing is not None and _is_same(existing.newest, body):
+        if body.is_confidential and not existing.is_confidential:
+            draft.put_stored(existing := msgspec.structs.replace(existing, is_confidential=True))
         # The value was set manually, but the job's files now contain the same value, so update its
         # origin.
         if origin == FROM_FILES != existing.newest.origin:
@@ -153,6 +155,8 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     over = _over_limits(draft, existing, after)
     if over:
         return Rejected(RejectReason.LIMIT, over)
+    if body.is_confidential:
+        after = msgspec.structs.replace(after, is_confidential=True)
     draft.put_stored(after)
     if ref == StoredRef(StoredKind.SECRET, PASSWORD_SECRET):
         expose_reused_password(draft)

@@ -23,6 +23,7 @@ WITH_ALL = """
 name = "shop"
 type = "cron"
 external = ["secret/d"]
+confidential = ["s3cr3t"]
 cron.schedule = "0 0 * * *"
 [groups.web]
 image = "nginx"

@@ -47,6 +47,14 @@ class Answer:
 CASES: list[tuple[CheckSpec, Any, str]] = [
     (CheckSpec("c", H, path="/healthz"), Probed(False, "404"), "GET :8000/healthz → 404"),
     (
+        CheckSpec("c", H, path="/v1/health-check/"),
+        Probed(False, "404"),
+        "GET :8000/v1/health-check/ → 404",
+    ),
+    (CheckSpec("c", H, path="/up?key=hunter"), Probed(False, "404"), "GET :8000/up… → 404"),
+    (CheckSpec("c", H, path="/up/Xk29fm1/db"), Probed(False, "403"), "GET :8000/up… → 403"),
+    (CheckSpec("c", H, path="/Xk29fm1"), Probed(False, "404"), "GET :8000/… → 404"),
+    (
         CheckSpec("c", T),
         Probed(False, "connection refused"),
         "tcp :8000 → connection refused",
@@ -54,22 +62,22 @@ CASES: list[tuple[CheckSpec, Any, str]] = [
     (
         CheckSpec("c", X, command=("pg_isready", "-U", "shop")),
         ExecResult(2, b"no response\n"),
-        "pg_isready -U shop → exit code 2: no response",
+        "exit code 2: no response",
     ),
     (
         CheckSpec("c", X, command=("sh", "-c", "curl -f\n localhost || exit 1")),
         ExecResult(1, b""),
-        "curl -f localhost || exit 1 → exit code 1",
+        "exit code 1",
     ),
     (
         CheckSpec("c", X, command=("slow",), timeout_ms=2000),
         ExecResult(None, b""),
-        "slow → no response within 2s",
+        "no response within 2s",
     ),
     (
         CheckSpec("c", X, command=("nothing",)),
         DriverFailed("command_not_found", "there is no nothing", transient=False),
-        "nothing → there is no nothing",
+        "there is no nothing",
     ),
 ]
 
@@ -84,12 +92,12 @@ def test_failing_check_message_shows_the_request_and_the_result(
     assert (result.is_healthy, result.message) == (False, expected)
 
 
-def test_long_check_command_is_truncated_to_leave_space_for_the_result() -> None:
-    fake = Answer(ExecResult(1, b"no"))
-    check = CheckSpec("c", X, command=("long", "x" * 1000))
+def test_long_check_path_is_truncated_to_leave_space_for_the_result() -> None:
+    fake = Answer(Probed(False, "404"))
+    check = CheckSpec("c", H, path="/long" * 200)
     probe = Probe(1, "fake", TaskId("t"), 1, check, "10.0.0.1", 0)
     message = named(probe, asyncio.run(run_check(probe, cast("Driver", fake), fake))).message
-    assert len(message) == DESCRIPTION_CHARS_MAX + len(" → exit code 1: no")
+    assert len(message) == DESCRIPTION_CHARS_MAX + len(" → 404")
 
 
 MESSAGE_CASES = [

@@ -27,6 +27,7 @@ from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
+from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
 from cube.compose.assemble import DOTENV
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
@@ -41,6 +42,7 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
+from cube.model.levels import CONFIDENTIAL_LEVEL
 from cube.model.network import exposure
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
@@ -146,6 +148,12 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
             hint=f"send them with the file as {PROJECT}, or repeat with accept_defaults=true",
         )
     notes = (*unset.values(), *notes)
+    if has_masks(spec):
+        raise Problem(
+            "invalid",
+            "the job has (hidden) in place of its values, because it was read with a viewer's token",
+            hint="read it again with a deployer's token",
+        )
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
     # An edit is based on the job's newest version, so keep that version's format and origin.
@@ -282,6 +290,8 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
     spec = exposure.for_level(spec, state.level)
+    if state.level < CONFIDENTIAL_LEVEL:
+        spec = msgspec.structs.replace(spec, confidential=())
     notes = (
         *notes,
         *warnings(spec),

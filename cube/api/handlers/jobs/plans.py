@@ -22,6 +22,7 @@ from cube.api.handlers.jobs.jobs import COMPOSE, origin_of, read_job
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
+from cube.api.security.viewer_scope import hidden_spec
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import losses
 from cube.model import commands
@@ -51,6 +52,10 @@ from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 ACTIONS = ("drain", "lose")
 # more than the number of secrets and configs that a job can mount
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX
+NOT_COMPARED = (
+    "a viewer's plan does not compare the values of variables, commands, checks, labels and headers; "
+    "use a deployer's token to see whether they have changed"
+)
 DRAIN_DEADLINE = "5m"  # matches the default deadline of `cube node drain`
 
 
@@ -62,6 +67,10 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
     spec, _, notes, edited, project, unset = await read_job(call)
+    # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
+    if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
+        spec = hidden
+        notes = (*notes, NOT_COMPARED) if call.state.job_named(spec.name) else notes
     same = () if edited is None else edited.same_images
     resolved = await tags.ask(call, spec, same)
     data = await adoption.find_compose_data(call, spec, project)

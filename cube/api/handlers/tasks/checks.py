@@ -58,7 +58,12 @@ async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]
     if remote_views is None:
         silence = f"node {node.name} is not responding"
         return tuple(msgspec.structs.replace(view, answer=silence) for view in views)
-    return remote_views or views
+    # The other node answered this node, not the caller, who may not be allowed to see the targets.
+    targets = {view.name: view.target for view in views}
+    known = (view for view in remote_views if view.name in targets)
+    return (
+        tuple(msgspec.structs.replace(view, target=targets[view.name]) for view in known) or views
+    )
 
 
 def _view(check: CheckSpec, target: int) -> CheckView:

@@ -119,7 +119,7 @@ def test_output_of_failing_exec_check_appears_in_the_task_message() -> None:
         )
         [id_] = world.run(checks=(check,))
         await world.until(lambda: world.task(id_).health is Health.UNHEALTHY)
-        assert world.task(id_).message == "check x: say disk full 2 → exit code 2: disk full"
+        assert world.task(id_).message == "check x: exit code 2: disk full"
 
     in_world(scenario)
 
