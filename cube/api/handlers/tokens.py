@@ -125,6 +125,7 @@ async def remove_token(call: Call) -> Reply[TokenRemoved]:
         stopping=tuple(sorted(task.name for task in tasks if task.desired is not Desired.RUN)),
         running=tuple(sorted(task.name for task in tasks if task.desired is Desired.RUN)),
         versions=token_traces.versions_by(state, actor),
+        lingering={task.id: task.name for task in token_traces.lingering_tasks(state, actor)},
         written=tuple(token_traces.written_by(state, actor)),
         secrets=tuple(token_traces.readable_secrets(state, token)),
         jobs=tuple(sorted(job.name for job in token_traces.controlled_jobs(state, token))),

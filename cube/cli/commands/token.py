@@ -104,6 +104,7 @@ def token_rm(settings: Settings, id_: str, yes: bool) -> None:
 def _aftermath(removed: TokenRemoved) -> Iterator[str]:
     """Yield lines that say what the removal ended, and what the operator may have to do."""
     versions = [f"{job} v{one}" for job, numbers in removed.versions.items() for one in numbers]
+    tasks = sorted(f"{name} ({id_})" for id_, name in removed.lingering.items())
     yield from _lines(
         ("stopping its one-off commands: {}", removed.stopping),
         ("its one-off commands keep running; stop each with cube task stop: {}", removed.running),
@@ -113,6 +114,7 @@ def _aftermath(removed: TokenRemoved) -> Iterator[str]:
     )
     if leaked := _lines(
         ("  review the versions that it deployed (cube job versions JOB): {}", versions),
+        ("  end the tasks that outlast a deploy (cube task signal ID KILL): {}", tasks),
         ("  review what it stored: {}", removed.written),
         ("  replace the secrets that it could read (cube secret set NAME): {}", removed.secrets),
         ("  replace the passwords in these jobs' variables, and restart them: {}", removed.jobs),

@@ -26,6 +26,18 @@ def one_offs_by_token(state: ClusterState) -> Iterator[tuple[str, Task]]:
             yield from ((token_id, one) for one in state.tasks_of_job(job.id) if not one.released)
 
 
+def lingering_tasks(state: ClusterState, actor: str) -> Iterator[Task]:
+    """Yield the tasks of the actor's versions that a new deployment would not end.
+
+    These are cron runs, and tasks that are being stopped but may have a very long `stop_timeout`.
+    """
+    for job in state.jobs.values():
+        versions = {one.version for one in job.versions if one.actor == actor}
+        for task in state.tasks_of_job(job.id) if versions and not job.one_off else ():
+            if task.version in versions and not task.ended and (job.parent or not task.live):
+                yield task
+
+
 def versions_by(state: ClusterState, actor: str) -> dict[str, tuple[int, ...]]:
     """Map each job to those of its remaining versions that the actor deployed."""
     found = (

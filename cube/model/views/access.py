@@ -49,6 +49,8 @@ class TokenRemoved(msgspec.Struct, frozen=True, kw_only=True):
     stopping: tuple[str, ...] = ()  # its one-off commands that are being stopped
     running: tuple[str, ...] = ()  # those that continue, until all nodes have been upgraded
     versions: dict[str, tuple[int, ...]] = {}  # the versions that it deployed, by job
+    # the names, by id, of those versions' cron runs and stopping tasks, which outlast a deployment
+    lingering: dict[str, str] = {}
     written: tuple[str, ...] = ()  # the secrets, configs and images that it stored, as KIND=NAME
     secrets: tuple[str, ...] = ()  # the secrets that it could read
     jobs: tuple[str, ...] = ()  # the jobs whose variables and data it could read

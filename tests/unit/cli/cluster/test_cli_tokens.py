@@ -11,9 +11,9 @@ import pytest
 from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.ids import JobId, TaskId
-from cube.model.job import JobSpec
+from cube.model.job import CronSpec, JobSpec, JobType
 from cube.model.lifecycle import Desired, NodeStatus
-from cube.model.outcome import Rejected
+from cube.model.outcome import Rejected, RunStarted
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import (
     ApiToken,
@@ -149,6 +149,28 @@ async def test_revoking_tokens_stops_the_one_offs_of_those_that_are_not_kept(api
     tasks = [start_one_off(api.world, id_) for id_ in (SHOP, TWIN)]
     api.world.do(RevokeTokens((TWIN,)))
     assert desired(api.world, *tasks) == [Desired.STOP, Desired.RUN]
+
+
+@pytest.mark.promise("P6")
+async def test_removal_names_cron_runs_and_the_tasks_of_a_removed_job_whose_name_is_reused(
+    api: Served,
+) -> None:
+    world, actor = api.world, f"token:{SHOP}"
+    [old] = world.state.tasks_of_job(JobId("id-shop"))
+    world.do(c.DeleteJob("shop"), actor=actor)
+    world.do(c.SubmitJob(database("shop"), JobId("id-new")), actor=f"token:{TWIN}")
+    cron = msgspec.structs.replace(
+        database("shop-night"), type=JobType.CRON, cron=CronSpec("0 0 * * *")
+    )
+    world.do(c.SubmitJob(cron, JobId("id-cron")), actor=actor)
+    started = world.do(c.TriggerJob("shop-night"), actor=actor)
+    assert isinstance(started, RunStarted), started
+    placement = c.GroupPlacement(started.job_id, 1, "db", (0,), (0,), ((),))
+    world.do(c.ApplyPlan(TERM, "seed", nodes=(old.node_id,), placements=(placement,)))
+    [run] = world.state.tasks_of_job(started.job_id)
+    removed = json.loads((await run_as(api, OPERATOR, f"token rm -y -o json {SHOP}")).out)
+    assert removed["lingering"] == {old.id: old.name, run.id: run.name}
+    assert removed["versions"] == {"shop-night": [1]}
 
 
 async def test_removal_only_names_one_offs_until_all_nodes_are_upgraded(api: Served) -> None:
