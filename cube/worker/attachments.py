@@ -17,6 +17,8 @@ from cube.cluster.state_feed import States
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, Observation, RunState
+from cube.model.security.redaction import hide_values
+from cube.model.security.variables import misplaced_arguments
 from cube.model.sessions import ExecOrder
 from cube.model.task import Task
 from cube.ports.attach import AttachedStarter
@@ -109,13 +111,18 @@ class Attachments:
         if client is None or client.session.done():
             raise _client_gone()
         order, command = client.order, client.order.argv or launch.command
-        if isinstance(driver, AttachedStarter):
-            launch = msgspec.structs.replace(launch, command=command)
-            seen, session = await driver.start_attached(launch, order)
-        else:
-            order = msgspec.structs.replace(order, argv=command)
-            seen = await driver.start(msgspec.structs.replace(launch, command=PLACEHOLDER))
-            session = await driver.open_exec(launch.task_id, launch.attempt, order)
+        try:
+            if isinstance(driver, AttachedStarter):
+                launch = msgspec.structs.replace(launch, command=command)
+                seen, session = await driver.start_attached(launch, order)
+            else:
+                order = msgspec.structs.replace(order, argv=command)
+                seen = await driver.start(msgspec.structs.replace(launch, command=PLACEHOLDER))
+                session = await driver.open_exec(launch.task_id, launch.attempt, order)
+        except DriverFailed as failure:
+            # The command is not in the state, so the worker's redaction does not know it.
+            message = hide_values(failure.message, (), misplaced_arguments(command))
+            raise DriverFailed(failure.code, message, transient=failure.transient) from None
         if self._clients.get(launch.task_id) is not client:
             try:
                 return await driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)

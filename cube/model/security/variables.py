@@ -8,10 +8,10 @@ a password.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from cube.model.derived import once_per_object
-from cube.model.job import GroupSpec, JobSpec
+from cube.model.job import GroupSpec, Hook, JobSpec
 from cube.model.security.redaction import VALUE_CHARS_MIN
 
 _PASSWORD_NAME = re.compile(
@@ -46,6 +46,15 @@ def embedded_values(spec: JobSpec, values: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(found))
 
 
+def misplaced_arguments(argv: Sequence[str]) -> list[str]:
+    """Return what follows the program in a first word such as `mysql -pPASSWORD` or `NAME=VALUE`.
+
+    No such program exists, and the error that says so quotes the whole word.
+    """
+    rests = re.split(r"[\s=]", argv[0], maxsplit=1)[1:] if argv else []
+    return [rest for rest in rests if may_be_password(argv[0].partition("=")[0], rest)]
+
+
 @once_per_object
 def confidential_values(spec: JobSpec) -> dict[str, frozenset[str]]:
     """Return the values to hide in messages about each group's tasks."""
@@ -55,22 +64,27 @@ def confidential_values(spec: JobSpec) -> dict[str, frozenset[str]]:
 def _of_group(spec: JobSpec, name: str, group: GroupSpec) -> frozenset[str]:
     values = {*spec.confidential, *_PASSWORD_IN_URL.findall(" ".join(_texts(group)))}
     values.update(value for key, value in _variables(group) if may_be_password(key, value))
+    others = [one.command for one in group.checks] + [one.command for one in _hooks(group)]
+    for argv in (group.entrypoint, group.command, *others):
+        values.update(misplaced_arguments(argv))
     # A gap in a name that everyone can see, such as `(hidden):17`, would reveal the value.
     mounts = (text for mount in group.mounts for text in (mount.source, mount.target))
     public = "\0".join((spec.name, name, group.image, *mounts))
     return frozenset(value for value in values if value not in public)
 
 
+def _hooks(group: GroupSpec) -> tuple[Hook, ...]:
+    return *group.docker.post_start, *group.docker.pre_stop
+
+
 def _variables(group: GroupSpec) -> Iterator[tuple[str, str]]:
-    hooks = (*group.docker.post_start, *group.docker.pre_stop)
     yield from ((key, value) for key, value in group.env.items() if isinstance(value, str))
-    yield from (item for hook in hooks for item in hook.env.items())
+    yield from (item for hook in _hooks(group) for item in hook.env.items())
 
 
 def _texts(group: GroupSpec) -> Iterator[str]:
     """Yield the commands and variables that the group's tasks are given."""
-    hooks = (*group.docker.post_start, *group.docker.pre_stop)
     yield " ".join((*group.entrypoint, *group.command))
-    yield from (" ".join(hook.command) for hook in hooks)
+    yield from (" ".join(hook.command) for hook in _hooks(group))
     yield from (" ".join((*check.command, check.path)) for check in group.checks)
     yield from (value for _, value in _variables(group))

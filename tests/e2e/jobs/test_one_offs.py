@@ -144,6 +144,9 @@ def test_container_has_the_groups_surroundings_and_never_outlives_its_client(
     assert "new" in cluster.cube("exec", db, "--", "ls", "/data").stdout
     missing = cluster.cube("task", "run", "--entrypoint=", web, "--", "nothing", code=127)
     assert "nothing" in missing.stderr
+    quoted = cluster.cube("task", "run", "--entrypoint=", web, "--", "mysql -pS3cr3t", code=127)
+    assert "mysql" in quoted.stderr
+    assert "S3cr3t" not in cluster.cube("events").stdout
 
     with client(cluster, node, web, "--", *WAITS) as process:
         assert process.stdout.readline() == b"ready\n"

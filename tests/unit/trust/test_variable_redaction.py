@@ -64,3 +64,17 @@ def test_value_inside_a_command_is_hidden_once_the_job_lists_it() -> None:
     values = embedded_values(spec, ["hunter", "whole-1", "unused-1"])
     assert values == ("hunter",)
     assert hidden(replace(spec, confidential=values), "hunter whole-1") == "(hidden) (hidden)"
+
+
+@pytest.mark.parametrize(
+    ("word", "expected"),
+    [
+        ("mysql -u root -phunter", "mysql (hidden)"),
+        ("PGPASSWORD=hunter", "PGPASSWORD=(hidden)"),
+        ("npm start", "npm start"),
+        ("/opt/App-2.1/run_it", "/opt/App-2.1/run_it"),
+    ],
+)
+def test_arguments_in_a_programs_name_are_hidden(word: str, expected: str) -> None:
+    spec = job(groups={"g": group(command=(word,))})
+    assert hidden(spec, f'exec: "{word}": not found') == f'exec: "{expected}": not found'
