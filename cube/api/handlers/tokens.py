@@ -9,10 +9,9 @@ from cube.api.bodies import Duration, read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
-from cube.model import commands
+from cube.model import commands, token_traces
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done
-from cube.model.security import token_traces
 from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     RevokeTokens,

@@ -20,9 +20,9 @@ from cube.model.one_offs import (
 )
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
-from cube.model.security.token_traces import one_offs_by_token
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import HistoryEntry, Task
+from cube.model.token_traces import one_offs_by_token
 from cube.model.units import DURATION_MS_MAX
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
