@@ -17,6 +17,8 @@ from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
 from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
+from cube.model.network.exposure import openings
+from cube.model.parsing.addresses import is_loopback
 from cube.model.task import Task
 
 # maximum port warnings per job; further warnings appear once some of these are fixed
@@ -50,12 +52,18 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         for node in state.nodes.values()
         if node.status is not NodeStatus.LEFT and not in_mesh(state.settings, node)
     }
+    is_reachable = not all(map(is_loopback, hosts))
     messages: list[str] = []
     for group_name, group in sorted(spec.groups.items()):
         if hosts and group.internal and len(messages) < WARNINGS_MAX:
             messages.append(
                 f"groups.{group_name}.internal: tasks on nodes without the network between tasks "
                 "can still reach the internet; to shut them off, set network_mode to none"
+            )
+        if is_reachable and _has_only_site(group) and len(messages) < WARNINGS_MAX:
+            messages.append(
+                f"groups.{group_name}.ingress: on nodes without the network between tasks, the "
+                "site's port is also open on a free port of the host, without HTTPS"
             )
         for name, port in sorted(group.ports.items()):
             if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:
@@ -72,6 +80,12 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
                     "network between the nodes"
                 )
     return messages
+
+
+def _has_only_site(group: GroupSpec) -> bool:
+    """Return True if the file exposes a named port as a site, and in no other way."""
+    found = openings(group)
+    return bool({one.name for one in found} - {one.name for one in found if not one.site} - {""})
 
 
 def binds_published_port(task: Task, group: GroupSpec) -> bool:

@@ -80,6 +80,21 @@ services:
       traefik.http.services.secure.loadbalancer.server.scheme: https
 """
 
+WIKI = """
+name: wiki
+services:
+  wiki:
+    image: busybox
+    command: sh -c "httpd -p 9000 -h /etc; exec httpd -f -p 8000 -h /etc"
+    stop_grace_period: 1s
+    expose: ["9000"]
+    x-cube: {ports: {admin: {target: 9000}}, update: {min_healthy: 0s, canaries: 1}}
+    labels:
+      traefik.http.routers.wiki.rule: Host(`wiki.example.com`)
+      traefik.http.services.wiki.loadbalancer.server.port: 8000
+      traefik.http.middlewares.login.basicauth.users: admin:hash
+"""
+
 
 def import_proxy(engine: str) -> None:
     """Import a Docker image, tagged IMAGE, that contains busybox and the host's caddy binary."""
@@ -256,6 +271,39 @@ def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: S
         lambda: all([site.try_ask("/api/a?b"), site.try_ask()] == wanted for site in sites),
     )
     cluster.cube("rm", "--yes", "routed")
+
+
+@pytest.mark.promise("P1")
+def test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "wiki.yaml"
+    sites = [Site(cluster, agent, "wiki.example.com") for agent in cluster.agents]
+
+    def statuses() -> set[int]:
+        return {(site.try_ask("/passwd") or (0,))[0] for site in sites}
+
+    def open_targets() -> set[int]:
+        found = set()
+        for port in [port for task in cluster.tasks("wiki") for port in task["ports"].values()]:
+            for agent in cluster.agents:
+                with (
+                    contextlib.suppress(OSError),
+                    cluster.network.dial(agent.host, port["host"], 2),
+                ):
+                    found.add(port["target"])
+        return found
+
+    file.write_text(WIKI)
+    cluster.cube("run", str(file))
+    cluster.wait_for("the site is served", lambda: statuses() == {200})
+    assert open_targets() == set()
+    # The old task keeps running beside the canary, which alone may answer at the new port.
+    login = "      traefik.http.routers.wiki.middlewares: login\n"
+    file.write_text(f'{WIKI}{login}    ports: ["9000"]\n')
+    cluster.cube("run", "--detach", str(file))
+    cluster.wait_for("the site is closed", lambda: 200 not in statuses())
+    cluster.wait_for("the canary answers", open_targets)
+    assert ({task["version"] for task in cluster.tasks("wiki")}, open_targets()) == ({1, 2}, {9000})
+    cluster.cube("rm", "--yes", "wiki")
 
 
 def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:

@@ -172,7 +172,7 @@ class Rollout:
                 assert any(door.entry in some for some in sites), "the site was removed"
 
 
-@settings(max_examples=examples(150), deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(
     st.lists(files(), min_size=2, max_size=3),
     st.sampled_from(["starting", "running"]),

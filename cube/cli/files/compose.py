@@ -314,5 +314,6 @@ def to_compose_terms(text: str, services: Mapping[str, str] = {}) -> str:
 
     text = _NETWORKS.sub(r"groups.\1.networks: add \2, an external network", text)
     text = text.replace("docker.healthcheck = false", "docker.healthcheck: disable: true")
+    text = text.replace('write host = "any"', "list it in ports")
     text = _ANY_PORT.sub(r"groups.\1.ports: leave out \2, and any free port is taken", text)
     return _GROUP_PATH.sub(path, text.replace("in the job file", "in the compose file"))

@@ -203,8 +203,8 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
         ]
         private = group.ports.keys() - {one.name for one in after if not one.site}
         closed += [
-            f"groups.{name}.ports.{one.name}: is no longer public; to keep it open on a free port "
-            'of the host, write host = "any"'
+            f"groups.{name}.ports.{one.name}: port {one.port.target} is no longer public; to keep "
+            'it open, write host = "any"'
             for one in before
             if one.port.any_host and one.name in private and not group.ports[one.name].address
         ]

@@ -20,6 +20,7 @@ from cube.model.network.addressing import Mesh
 from cube.model.network.exposure import for_level, notices
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.scheduler.ports import warnings
 from cube.scheduler.restart import up_to_date
 from cube.sites.core.proxy_config import SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
@@ -134,6 +135,15 @@ def test_node_without_the_task_network_binds_private_ports_to_loopback(
     assert cluster.run("shop", "web", "n1")[0].ports[0].address == expected
 
 
+@pytest.mark.parametrize(("port", "count"), [(BARE, 1), (ANY, 0)])
+def test_site_on_a_node_without_the_task_network_warns_of_its_host_port(
+    port: PortSpec, count: int
+) -> None:
+    spec = shop(web(port, ingress=("a.org",)))
+    assert len(warnings(MeshCluster(mesh_facts("n1", mesh=Mesh())).state, spec)) == count
+    assert warnings(MeshCluster("n1").state, spec) == []
+
+
 @pytest.mark.parametrize("sites", [((), ("a.org",)), (("a.org",), ())])
 def test_site_change_replaces_only_the_tasks_outside_the_task_network(
     sites: tuple[tuple[str, ...], ...],
@@ -170,7 +180,7 @@ def test_unchanged_file_closes_its_bare_port_after_the_upgrade_and_says_so() -> 
     cluster.do(c.RaiseLevel(LEVEL))
     [stored] = cluster.state.jobs.values()
     [notice] = notices(stored.spec, shop(web(BARE)), LEVEL)
-    assert notice.startswith("groups.web.ports.http: is no longer public")
+    assert notice.startswith("groups.web.ports.http: port 80 is no longer public")
     cluster.submit(shop(web(BARE)))
     assert public_targets(cluster) == []
     cluster.do(c.RollBackJob("shop", 1))
