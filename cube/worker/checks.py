@@ -8,6 +8,7 @@ from http.client import responses
 import msgspec
 
 from cube.model.diagnostics.checks import describe_check
+from cube.model.diagnostics.refusals import CONTAINER_HUNG
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckType
@@ -27,9 +28,9 @@ MESSAGE_CHARS_MAX = 200  # maximum length of a check's output in a task's messag
 ANSWERS_MAX = 4_000
 _ORDINARY_PATH = re.compile(r"(/_?[a-z]{0,11}\d?([_.-][a-z]{0,7})?(?=[/?]|$))*")
 
-# These codes mean that the check itself is misconfigured, so the check counts as failed. Other
+# These codes mean that the check is misconfigured or can never run, so it counts as failed. Other
 # driver errors are unrelated to the task's health and do not count as failures.
-_MISCONFIGURED_CODES = frozenset({"command_not_found", "not_allowed", "unsupported"})
+_FAILING_CODES = frozenset({CONTAINER_HUNG, "command_not_found", "not_allowed", "unsupported"})
 
 
 class CheckAnswers:
@@ -119,7 +120,7 @@ async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
     try:
         result = await driver.execute(probe.task_id, probe.attempt, check.command, check.timeout_ms)
     except DriverFailed as failure:
-        is_healthy = False if failure.code in _MISCONFIGURED_CODES else None
+        is_healthy = False if failure.code in _FAILING_CODES else None
         return ProbeResult(probe.token, is_healthy, failure.message)
     if result.exit_code == 0:
         return ProbeResult(probe.token, True)

@@ -19,6 +19,7 @@ from cube.drivers.docker import networks
 from cube.drivers.docker.cgroups import count_oom_kills
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.failures import ENGINE_ERRORS
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.image_store import with_image_labels_cleared
 from cube.drivers.docker.labels import (
     LABEL_ATTEMPT,
@@ -120,7 +121,10 @@ def _observe(
 
 def _has_restarted(client: Client, partner_id: str, follower: Raw) -> bool:
     """Return True if the partner has a newer network than the one that the follower joined."""
-    partner = inspect(client, partner_id) or follower
+    try:
+        partner = inspect(client, partner_id) or follower
+    except ContainerHung:
+        return False
     return time_ns(partner["State"]["StartedAt"]) > time_ns(follower["State"]["StartedAt"])
 
 

@@ -21,6 +21,7 @@ from cube.drivers.docker.containers import Attachable
 from cube.drivers.docker.endpoints import endpoints
 from cube.drivers.docker.engine.engine import Client, Engine, is_absent
 from cube.drivers.docker.engine.failures import engine_down
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.events import EventStream, report_if_crashed
 from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_over
@@ -35,6 +36,7 @@ from cube.drivers.docker.labels import (
     container_name,
     gone,
     network_names,
+    observe_listed,
 )
 from cube.drivers.docker.leases.guards import Guards
 from cube.drivers.docker.output import LogRequest, read_output
@@ -47,6 +49,7 @@ from cube.drivers.docker.stopping import ContainerStopper
 from cube.drivers.docker.storage import contents, volumes
 from cube.drivers.docker.storage.file_mounts import FileMounts
 from cube.drivers.docker.storage.files import open_files
+from cube.drivers.docker.storage.image_checks import blocks_engine
 from cube.drivers.docker.usage import UsageReader
 from cube.drivers.process.host import boot_id
 from cube.drivers.task_files import TaskFiles
@@ -63,6 +66,7 @@ from cube.model.launch import (
     RunState,
     TaskStats,
 )
+from cube.model.lifecycle import Health
 from cube.model.security import privileges
 from cube.model.sessions import ExecOrder
 from cube.model.storage.operations import Contents
@@ -87,6 +91,7 @@ INSPECT_RETRY_S = 1.0  # delay after a failed inspection
 LIST_IMAGES_TIMEOUT_MS = 20_000
 # overall timeout for removing an image; image_store applies its own timeout to each step
 IMAGE_REMOVAL_MS = 300_000
+_FILES_BLOCK = "files_block_engine"  # the files of a resumed task must be dropped
 
 Identity = tuple[TaskId, int]
 
@@ -127,7 +132,9 @@ class DockerDriver:
         self._guards = Guards(settings.data_dir)
         self.enforce_leases = self._guards.enforce  # see cube.ports.leases.LeaseEnforcer
         self._ends = ExitTracker(lambda: self._engine, clock.now_ms, self._guards.has_stopped)
-        self._stops = ContainerStopper(self._labels, self._ends, self.inspect, clock)
+        self._stops = ContainerStopper(
+            lambda: self._engine, self._labels, self._ends, self.inspect, clock
+        )
         self._revived = RevivedContainers(lambda: self._engine)
         self._parent_group = ParentGroup(lambda: self._engine)
         self._observer: asyncio.Task[None] | None = None
@@ -169,6 +176,7 @@ class DockerDriver:
         assert self._maybe_engine is None, "opened twice"
         self._on_change = on_change
         engine = self._maybe_engine = Engine(self._settings, self._on_answer)
+        engine.report_hangs_over(self._rescan_soon)
         self._guards.open(engine.where)
         self._footprints = Footprints(self._settings.data_dir, engine.address)
         self._maybe_images = Images(engine, self._settings, self._registry)
@@ -294,12 +302,16 @@ class DockerDriver:
                 if (item.task_id, item.attempt) in self._starting:
                     # the attempt is still starting, and start() will report its state
                     return gone(item.task_id, item.attempt)
-                if not item.is_unstarted:
-                    return await self._ends.with_exit_cause(
-                        await self._engine.call(partial(act, item=item))
-                    )
-                async with self._lock(item.task_id):
-                    return await self._engine.call(partial(act, item=item))
+                try:
+                    if not item.is_unstarted:
+                        return await self._ends.with_exit_cause(
+                            await self._engine.call(partial(act, item=item))
+                        )
+                    async with self._lock(item.task_id):
+                        return await self._engine.call(partial(act, item=item))
+                except ContainerHung as hung:
+                    # Skipping it is safe, because the task's starts and removals fail as well.
+                    return self._while_hung(hung) or gone(item.task_id, item.attempt)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -357,7 +369,10 @@ class DockerDriver:
             try:
                 return await self._try_start(launch, session, is_first=is_first)
             except DriverFailed as failure:
-                if not await self._restore_missing(launch, failure.code):
+                if failure.code == _FILES_BLOCK:
+                    log.warning("container_files_dropped task=%s cause=accounts", launch.task_id)
+                    launch = msgspec.structs.replace(launch, resumes=TaskId(""))
+                elif not await self._restore_missing(launch, failure.code):
                     raise
         return await self._try_start(launch, session, is_first=is_first)
 
@@ -365,6 +380,7 @@ class DockerDriver:
         self, launch: Launch, session: Attachable | None, *, is_first: bool
     ) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
+        own_image = image
         if launch.resumes and launch.task_id not in self._attempts:
             image = await self._with_files_of(launch.resumes, image)
         launch = await self._file_mounts.provide(
@@ -376,6 +392,11 @@ class DockerDriver:
         parent = self._parent_group.name(facts)
 
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
+            def before_start(launch: Launch, container_id: str) -> None:
+                if image != own_image and blocks_engine(client, container_id):
+                    raise DriverFailed(_FILES_BLOCK, "its files would block Docker", transient=True)
+                self._before_start(launch, container_id)
+
             start_with = partial(
                 restarts.start,
                 client,
@@ -383,7 +404,7 @@ class DockerDriver:
                 launch,
                 is_first=is_first,
                 session=session,
-                before_start=self._before_start,
+                before_start=before_start,
             )
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
@@ -436,7 +457,23 @@ class DockerDriver:
         observe = partial(
             containers.observe, node_labels=self._labels, task_id=task_id, attempt=attempt
         )
-        return await self._ends.with_exit_cause(await self._ends.ask(task_id, attempt, observe))
+        try:
+            return await self._ends.with_exit_cause(await self._ends.ask(task_id, attempt, observe))
+        except ContainerHung as hung:
+            if seen := self._while_hung(hung):
+                return seen
+            raise
+
+    def _while_hung(self, hung: ContainerHung) -> Observation | None:
+        """Return what the engine's list says about a hung container, or None unless it runs."""
+        found = self._labels.found(hung.listed)
+        if found is None or not found.is_running:
+            return None
+        seen = observe_listed(hung.listed, found.task_id, found.attempt)
+        if seen.health is Health.NONE or hung.hung_s * 1000 < self._settings.call_timeout_ms:
+            return seen
+        # The engine's own health check hangs too, so its last result would stand forever.
+        return msgspec.structs.replace(seen, health=Health.UNHEALTHY, health_message=hung.message)
 
     async def stop(
         self, task_id: TaskId, attempt: int, stop_signal: str, timeout_ms: int
@@ -625,7 +662,7 @@ class DockerDriver:
                     identity = next(iter(self._pending))
                     del self._pending[identity]
                     if identity in self._reported or identity in self._starting:
-                        self._report(await self.inspect(*identity))
+                        await self._look_at(identity)
                 if self._must_rescan:
                     self._must_rescan = False
                     await self._rescan()
@@ -648,7 +685,11 @@ class DockerDriver:
         for identity, run_status in before.items():
             container = now.get(identity)
             if container is None or container.run_status != run_status:
-                self._report(await self.inspect(*identity))
+                await self._look_at(identity)
+
+    async def _look_at(self, identity: Identity) -> None:
+        with contextlib.suppress(ContainerHung):  # a rescan follows the end of the hang
+            self._report(await self.inspect(*identity))
 
     def _record_listing(self, found: list[Found]) -> None:
         """Update the known attempts from `found`, the full list of this node's containers."""

@@ -28,6 +28,7 @@ from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.engine import Client, Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
@@ -213,6 +214,8 @@ def left_over(client: Client, inspected: Raw, known: Set[str]) -> list[Prepared]
             inspected_exec: Any = client.exec_inspect(exec_id)
         except docker.errors.NotFound:  # the exec has exited in the meantime
             continue
+        except ContainerHung:
+            break
         if (
             inspected_exec["Running"]
             and inspected_exec.get("Pid")
@@ -233,9 +236,13 @@ def is_over(inspected_exec: Any) -> bool:
 async def _pid_of(engine: Engine, prepared: Prepared) -> int:
     """Wait for the exec to start and return its pid, or 0 if it has finished."""
     for _ in range(round(KILL_S / KILL_POLL_S)):
-        inspected_exec: Any = await engine.call(
-            lambda client: client.exec_inspect(prepared.exec_id), timeout_ms=int(KILL_S * 1000)
-        )
+        try:
+            inspected_exec: Any = await engine.call(
+                lambda client: client.exec_inspect(prepared.exec_id)
+            )
+        except ContainerHung:
+            engine.hangs.refuse_execs(prepared.container_id, prepared.exec_id)
+            raise
         pid = int(inspected_exec["Pid"] or 0)
         if is_over(inspected_exec):
             return 0

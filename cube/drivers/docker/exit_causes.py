@@ -20,6 +20,7 @@ import msgspec
 
 from cube.drivers.docker.engine import transport
 from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import (
     LABEL_TASK,
     Raw,
@@ -177,9 +178,9 @@ class ExitTracker:
         """
         try:
             return await self._engine().call(inspect)
-        except DriverFailed:
+        except DriverFailed as failure:
             end = self._record_for(task_id, attempt)
-            if end.by_others is None:
+            if end.by_others is None or isinstance(failure, ContainerHung):
                 raise
             return Observation(
                 task_id=task_id,

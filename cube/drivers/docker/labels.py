@@ -279,6 +279,20 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
     )
 
 
+def observe_listed(listed: Raw, task_id: TaskId, attempt: int) -> Observation:
+    """Convert a running container's item in GET /containers/json to an Observation."""
+    exposed = [f"{port['PrivatePort']}/{port['Type']}" for port in listed.get("Ports") or ()]
+    return Observation(
+        task_id=task_id,
+        attempt=attempt,
+        state=RunState.RUNNING,
+        handle=listed["Id"],
+        partner=_partner(listed),
+        health=listed_health(listed),
+        image_port=_lowest_port({"Config": {"ExposedPorts": exposed}}),
+    )
+
+
 def _lowest_port(inspected: Raw) -> int:
     """Return the lowest exposed TCP port, or 0. An image can list any text as a port."""
     exposed = (inspected.get("Config") or {}).get("ExposedPorts") or ()

@@ -14,6 +14,7 @@ import docker.errors
 import requests
 
 from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import Raw
 
 log = logging.getLogger(__name__)
@@ -68,7 +69,7 @@ def _has_changes(client: Client, inspected: Raw) -> bool:
 def remove_layer(client: Client, inspected: Raw) -> None:
     """Remove a deleted container's image if commit_layer() made it and nothing else needs it."""
     if str(inspected["Config"].get("Image")).startswith("sha256:"):
-        with contextlib.suppress(docker.errors.APIError):
+        with contextlib.suppress(docker.errors.APIError, ContainerHung):
             image = _inspect(client, inspected["Image"])
             if image.get("Comment", "").startswith(COMMENT_PREFIX) and not image.get("RepoTags"):
                 client.remove_image(image["Id"])

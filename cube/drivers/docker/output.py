@@ -201,6 +201,7 @@ async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncGenerato
     if not wanted.streams:
         return
     await engine.check()
+    engine.hangs.check(one.id)
     try:
         async with open_stream(
             engine,

@@ -23,6 +23,7 @@ from pathlib import Path
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.engine.settings import CONTAINERS_GROUP
 from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.request import CPU_SHARES_MIN, CPU_SHARES_PER_CORE
@@ -143,7 +144,7 @@ class ParentGroup:
         }
         for member in members - reserved.keys():
             # The container may have been removed, or may belong to another engine.
-            with contextlib.suppress(docker.errors.NotFound):
+            with contextlib.suppress(docker.errors.NotFound, ContainerHung):
                 limits = client.inspect_container(member)["HostConfig"]
                 cpu_milli = round(limits["CpuShares"] * 1000 / CPU_SHARES_PER_CORE)
                 reserved[member] = Resources(cpu_milli, limits["MemoryReservation"])

@@ -7,7 +7,9 @@ from collections.abc import Set
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NODE, IsAdopted, NodeLabels
+from cube.drivers.docker.leases.reach import kill_processes
 from cube.model.ids import ClusterId, NodeId
 
 log = logging.getLogger(__name__)
@@ -19,7 +21,7 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId], is_adopted
     This includes containers that were kept for their logs.
     """
     wanted = [f"{LABEL_CLUSTER}={cluster_id}", LABEL_NODE]
-    count = 0
+    count, hung = 0, None
     for item in client.containers(all=True, filters={"label": wanted}):
         node_id = NodeId((item.get("Labels") or {}).get(LABEL_NODE, ""))
         container = NodeLabels(cluster_id, node_id).found(item) if node_id in removed else None
@@ -28,6 +30,12 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId], is_adopted
         log.warning(
             "container_reaped node=%s task=%s id=%s", node_id, container.task_id, container.id
         )
-        containers.delete(client, container.id, is_adopted, force=True)
+        try:
+            containers.delete(client, container.id, is_adopted, force=True)
+        except ContainerHung as failure:
+            kill_processes(container.id)
+            hung = failure
         count += 1
+    if hung is not None:  # the caller tries again
+        raise hung
     return count

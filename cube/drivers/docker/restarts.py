@@ -24,7 +24,7 @@ from cube.drivers.docker.labels import (
 )
 from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.contents import is_written
-from cube.drivers.docker.storage.image_checks import check_container
+from cube.drivers.docker.storage.image_checks import blocks_engine, check_container
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation
 
@@ -80,13 +80,12 @@ def fits(inspected: Raw, config: Raw) -> bool:
 
 
 def _is_safe(client: Client, inspected: Raw, launch: Launch) -> bool:
-    """Check an application's container like its image, because the task may have changed it."""
+    """Check the files that the task may have changed, an application's as strictly as its image."""
+    if not launch.app:
+        return not blocks_engine(client, inspected["Id"])
     try:
-        if launch.app:
-            volumes = [one for one in launch.mounts if one.is_engine_volume]
-            check_container(
-                client, inspected["Id"], inspected["Config"].get("Volumes") or (), volumes
-            )
+        volumes = [one for one in launch.mounts if one.is_engine_volume]
+        check_container(client, inspected["Id"], inspected["Config"].get("Volumes") or (), volumes)
     except (DriverFailed, docker.errors.APIError):
         return False
     return True

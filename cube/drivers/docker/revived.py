@@ -14,6 +14,8 @@ from functools import partial
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.engine.hangs import ContainerHung
+from cube.drivers.docker.leases.reach import kill_processes
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 
@@ -77,3 +79,6 @@ def _stop(task_id: TaskId, container_id: str, client: Client) -> None:
         client.stop(container_id, timeout=STOP_GRACE_S)
     except docker.errors.NotFound:
         pass
+    except ContainerHung:
+        kill_processes(container_id)
+        raise

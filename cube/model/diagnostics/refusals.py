@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 PORT_TAKEN = "port_taken"
+CONTAINER_HUNG = "container_hung"  # the engine responds, but not about this container
 
 # Known transient errors. The start is retried indefinitely with backoff, and the error does not
 # count as a task failure. All other errors do count. Otherwise, a task that can never start would
 # be retried forever.
 TRANSIENT = frozenset(
     {
+        CONTAINER_HUNG,
         PORT_TAKEN,
         "disk_full",
         "engine_busy",
@@ -36,8 +38,8 @@ TRANSIENT = frozenset(
 )
 
 ENGINE_DOWN = "engine_down"
-# Errors that show that the engine can neither start nor stop tasks at present.
-ENGINE_FAULTS = frozenset({ENGINE_DOWN, "disk_full", "engine_busy", "engine_error"})
+# Errors that show that the engine can neither start nor stop the task at present.
+ENGINE_FAULTS = frozenset({ENGINE_DOWN, CONTAINER_HUNG, "disk_full", "engine_busy", "engine_error"})
 
 VOLUME_MISSING = "volume_missing"
 IMAGE_ABSENT = "image_absent"  # the node lacks the image, and may not pull it
@@ -99,6 +101,7 @@ SELF_EXPLANATORY = frozenset(
         "engine_down",
         "not_allowed",
         "init_missing",
+        CONTAINER_HUNG,
         IMAGE_ABSENT,
         VOLUME_MISSING,
     }

@@ -54,7 +54,7 @@ class Order(msgspec.Struct, frozen=True):
     limit_ms: int
 
 
-def _set_cgroup(container: str, *, is_frozen: bool) -> None:
+def set_cgroup(container: str, *, is_frozen: bool) -> None:
     """Freeze or thaw a container's cgroup directly, bypassing Docker. Errors are ignored."""
     for depth in range(CGROUP_DEPTH_MAX):
         for name, values in CGROUP_SWITCHES.items():
@@ -74,7 +74,7 @@ def _thawing_if_stuck(container: str) -> Iterator[threading.Event]:
 
     def rescue() -> None:
         stuck.set()
-        _set_cgroup(container, is_frozen=False)
+        set_cgroup(container, is_frozen=False)
 
     timer = threading.Timer(STUCK_S, rescue)
     timer.start()
@@ -95,12 +95,12 @@ def thaw(client: docker.APIClient, container: str) -> None:
             if not client.inspect_container(container)["State"]["Paused"]:
                 return
         # The engine cannot clear its record of the pause unless the cgroup is frozen.
-        _set_cgroup(container, is_frozen=True)
+        set_cgroup(container, is_frozen=True)
         try:
             with _thawing_if_stuck(container):
                 client.unpause(container)
         finally:
-            _set_cgroup(container, is_frozen=False)
+            set_cgroup(container, is_frozen=False)
 
 
 def pause(client: docker.APIClient, container: str, release: threading.Event) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_TASK
 from cube.model.errors import VolumeFailed
 from cube.model.ids import TaskId
@@ -164,9 +165,7 @@ class Freezer:
         await self._thaw([one for one in self._listed() if one not in self._claims])
 
     async def _thaw(self, containers: Collection[str]) -> None:
-        for container in containers:
-            await self._toolbox.call(partial(freeze_guard.thaw, container=container))
-        self._unlist(containers)
+        self._unlist([one for one in containers if await self._toolbox.call(partial(_thaw, one))])
 
     def _listed(self) -> list[str]:
         try:
@@ -203,6 +202,16 @@ class Freezer:
                     state = client.inspect_container(listed["Id"])["State"]
                     users[listed["Id"]] = (state["Status"], state["StartedAt"])
         return users
+
+
+def _thaw(container: str, client: Client) -> bool:
+    """Thaw a container. Return False if it hangs, which must not fail the freezes of others."""
+    try:
+        freeze_guard.thaw(client, container)
+    except ContainerHung:
+        freeze_guard.set_cgroup(container, is_frozen=False)
+        return False
+    return True
 
 
 async def _stop(guard: Process) -> None:

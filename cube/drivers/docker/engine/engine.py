@@ -14,6 +14,7 @@ import math
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TypeVar
 
 import docker
@@ -27,6 +28,7 @@ from cube.drivers.docker.engine.failures import (
     refused,
     shorten,
 )
+from cube.drivers.docker.engine.hangs import Hangs
 from cube.drivers.docker.engine.operations import timed
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.engine.transport import connect
@@ -88,6 +90,11 @@ class Engine:
         # Ids of the execs that this process manages. Any other exec with the agent's detach keys
         # (see exec.py) was left behind by an agent that was killed.
         self.commands: set[str] = set()
+        self.hangs = Hangs(settings)
+
+    def report_hangs_over(self, on_over: Callable[[], None]) -> None:
+        """Call `on_over` on the event loop whenever a hung container responds again."""
+        self.hangs.on_over = partial(_soon, self._loop, on_over)
 
     async def call(self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
         """Run `function` on a pool thread and return its result. All errors become DriverFailed.
@@ -199,6 +206,7 @@ class Engine:
                 client = connect(self.where, ping_s)
                 client.timeout = math.ceil(self._settings.call_timeout_ms / 1000)
                 client.hooks["response"].append(timed(self.on_answer))
+                client.send = partial(self.hangs.send, client, client.send)  # type: ignore[method-assign]
                 self._client = client
             return self._client
 

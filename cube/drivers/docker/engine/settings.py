@@ -25,6 +25,7 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     # creating or starting a container takes seconds under load; a call that exceeds this means that
     # the engine has hung
     call_timeout_ms: int = 30_000
+    quick_timeout_ms: int = 10_000  # for an inspection or a signal; see hangs.py
     ping_timeout_ms: int = 2_000  # a healthy engine answers a ping in about a millisecond
     pull_timeout_ms: int = 600_000
     # maximum concurrent calls; throughput stops improving beyond 4 (see scripts/bench docker_start)

@@ -64,6 +64,13 @@ def signal_process(pid: int, container: str, number: int) -> bool:
     return False
 
 
+def kill_processes(container: str) -> bool:
+    """Kill all of the container's processes on this host. Return True if any could be killed."""
+    return (
+        sum(signal_process(pid, container, signal.SIGKILL) for pid in processes_of(container)) > 0
+    )
+
+
 def _value_of(key: str, json: bytes) -> str:
     """Return the first string value with this key. Quotes inside strings are escaped, so never match."""
     return json.partition(f'"{key}":"'.encode())[2].partition(b'"')[0].decode(errors="replace")

@@ -18,6 +18,7 @@ import docker.errors
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import LABEL_TASK, NodeLabels, Raw, time_ns
 from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.scratch import read_entry
@@ -87,7 +88,7 @@ def contents_with(names: Iterable[str]) -> Contents:
 def _ask_engine(client: Client, name: str) -> Contents | None:
     """Read the start of a volume through a task's container that mounts all of it."""
     for user in client.containers(all=True, filters={"volume": name, "label": LABEL_TASK})[:1]:
-        with contextlib.suppress(docker.errors.APIError):
+        with contextlib.suppress(docker.errors.APIError, ContainerHung):
             inspected = client.inspect_container(user["Id"])
             asked = inspected["HostConfig"].get("Mounts") or ()
             if any(one.get("VolumeOptions", {}).get("Subpath") for one in asked):
@@ -126,8 +127,11 @@ def anonymous_volumes(
 
 
 def _inspect_started(client: Client, container_id: str) -> Raw | None:
-    """Inspect a container, unless it has never started or is being removed."""
-    inspected = containers.inspect(client, container_id)
+    """Inspect a container, unless it has never started, is being removed or hangs."""
+    try:
+        inspected = containers.inspect(client, container_id)
+    except ContainerHung:
+        return None
     if inspected is None or inspected["State"]["Status"] in ("removing", "dead"):
         return None
     return inspected if time_ns(inspected["State"]["StartedAt"]) else None

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 import msgspec
+import requests
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import Raw
@@ -54,6 +55,19 @@ def check_container(
     check_volume_paths(*targets)
     for name in _ACCOUNT_FILES:
         _check_account_file(client, scratch, name, targets)
+
+
+def blocks_engine(client: Client, container_id: str) -> bool:
+    """Return True if a task has left account files with which its container would hang at start.
+
+    No process exists yet at that point, so only a restart of the engine would end the hang.
+    """
+    stat = partial(stat_path, client, container_id)
+    try:
+        paths = [resolved(name, stat, behind=True) for name in _ACCOUNT_FILES]
+        return any(path is None or stat(path)[0] & _FILE_TYPE for path in paths)
+    except requests.HTTPError:
+        return False
 
 
 def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequence[str]) -> None:
