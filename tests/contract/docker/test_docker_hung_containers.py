@@ -96,6 +96,7 @@ async def test_hung_container_blocks_neither_recovery_nor_other_tasks_and_stops_
     assert (await driver.start(second)).handle != handle
 
 
+@pytest.mark.parametrize("engine", ["installed"], indirect=True)
 async def test_hung_container_that_ignores_its_signal_is_killed_and_its_fifo_is_not_resumed(
     rig: DockerRig,
 ) -> None:

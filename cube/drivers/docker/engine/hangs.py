@@ -52,7 +52,7 @@ class ContainerHung(DriverFailed):
         super().__init__(
             CONTAINER_HUNG,
             f"{name} hangs in Docker, as it does if /etc/passwd or /etc/group is a FIFO; "
-            "if it cannot be stopped, restart Docker on its host",
+            "restart the task or, if it does not stop, Docker",
             transient=True,
         )
         self.listed = hang.listed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock
@@ -10,11 +11,13 @@ from unittest.mock import Mock
 import pytest
 
 from cube.drivers.docker.driver import CONCURRENT_INSPECTS, DockerDriver, DockerSettings
+from cube.drivers.docker.engine.hangs import ContainerHung, Hang
 from cube.drivers.docker.labels import container_name
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import RunState
+from cube.model.lifecycle import Health
 
 MARKS = {"cube.cluster": "c", "cube.node": "n", "cube.attempt": "1"}
 
@@ -76,6 +79,30 @@ async def test_failed_inspection_during_recovery_raises_a_single_driver_error() 
     engine.failing = "b"
     with pytest.raises(DriverFailed, match="it is gone"):
         await driver_on(engine).recover()
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "hung_s", "expected"),
+    [
+        ("running", "Up 1 hour", 3600, [Health.NONE]),
+        ("running", "Up 1 hour (healthy)", 0, [Health.HEALTHY]),
+        ("running", "Up 1 hour (healthy)", 3600, [Health.UNHEALTHY]),
+        ("created", "Created", 0, []),
+    ],
+)
+async def test_recovery_takes_a_hung_container_from_the_engines_list(
+    state: str, status: str, hung_s: int, expected: list[Health]
+) -> None:
+    class HangingEngine(Engine):
+        def inspect_container(self, name: str) -> dict[str, Any]:
+            if "trap" in name:
+                listed = self.containers()[0] | {"Status": status}
+                raise ContainerHung(Hang(listed, time.monotonic() - hung_s))
+            return super().inspect_container(name)
+
+    other, *hung = await driver_on(HangingEngine(trap=state, other="running")).recover()
+    assert (other.task_id, other.state) == ("other", RunState.RUNNING)
+    assert [one.health for one in hung] == expected
 
 
 async def test_recovery_removes_a_container_that_never_started_unless_it_is_currently_starting() -> (
