@@ -330,6 +330,8 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         code, why = FindingCode.BACKUP_LATE, "it has no backup"
         if data.backup is not None:
             why = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
+        if volume.running_ms:
+            why += f"; a backup has been running for {format_duration(volume.running_ms)}"
         if data.backup_failure is not None:
             cause = describe_failure(
                 data.backup_failure, OperationKind.BACKUP, data.name, volume.node

@@ -1,6 +1,6 @@
 """Choose the volume moves for a draining node, and keep the affected tasks running meanwhile.
 
-The draining node proposes the moves itself, one at a time (cube.volumes.drain_loop).
+The draining node proposes the moves itself (cube.volumes.drain_loop), normally one at a time.
 """
 
 from __future__ import annotations
@@ -21,7 +21,14 @@ from cube.model.storage.operations import (
     VolumeOperation,
     id_from_seed,
 )
-from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, tasks_of_set
+from cube.model.volume_sets import (
+    VolumeSet,
+    jobs_of_set,
+    owners_of_set,
+    set_or_alone,
+    sets_on,
+    tasks_of_set,
+)
 from cube.scheduler.move_targets import best_target, running_batch_task
 from cube.scheduler.work import WorkDraft
 from cube.statemachine.handlers.volume_operations import displaced_backups, refusal
@@ -32,6 +39,9 @@ RETRY_MAX_MS = 600_000
 FAILURE_MEMORY_MS = 3_600_000  # older failures do not count
 # how often to re-examine a task that is spared past the drain's deadline
 RECHECK_INTERVAL_MS = 5_000
+# After this long, a move holds up only the volumes of the same application or job.
+TURN_MS = 600_000
+MOVES_MAX = 4  # with this many running, a drain starts no move
 _DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
 
 
@@ -43,10 +53,18 @@ def next_move(
     `seed` determines the move's id. If the volumes are being backed up, the move waits. After the
     drain's deadline, the move starts anyway and cancels the backup.
     """
-    for operation in state.storage.active():
-        if operation.request.kind is OperationKind.MOVE and operation.request.source == node_id:
-            return None
+    running = [
+        one
+        for one in state.storage.active()
+        if one.request.kind is OperationKind.MOVE and one.request.source == node_id
+    ]
+    if len(running) >= MOVES_MAX or any(now_ms < one.started_at_ms + TURN_MS for one in running):
+        return None
+    moving = (set_or_alone(state, node_id, one.request.names[0]) for one in running)
+    busy_owners = {owner for one in moving for owner in owners_of_set(state, one)}
     for volume_set, request in possible_moves(state, node_id, now_ms, seed):
+        if not busy_owners.isdisjoint(owners_of_set(state, volume_set)):
+            continue
         is_due = _retry_at_ms(state, volume_set, now_ms) <= now_ms
         is_idle = running_batch_task(state, volume_set) is None
         deadline_ms = state.nodes[node_id].drain_deadline_ms or 0

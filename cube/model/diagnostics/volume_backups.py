@@ -19,6 +19,9 @@ from cube.model.volume_sets import set_or_alone
 
 FIRST_BACKUP_MS = 3_600_000  # a volume may be this old before it needs a backup
 LATE_INTERVALS = 2  # a backup is late once it is this many intervals old
+# A running backup is late once it has taken this share of its interval, and at least SLOW_MS_MIN.
+SLOW_PERCENT = 25
+SLOW_MS_MIN = 3_600_000
 FAILURES_SHOWN_MAX = 3
 READ_ONLY = (
     "backups are paused, as in any restored cluster; once no other cluster uses the repository, "
@@ -45,6 +48,7 @@ class WatchedVolume(msgspec.Struct, frozen=True):
     data: VolumeData
     node: str  # the node's name
     status: BackupStatus
+    running_ms: int = 0  # how long its current backup has been running
 
 
 def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
@@ -66,20 +70,28 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
             key, own = (record.name, record.node_id), (interval_ms, record.created_at_ms)
             wanted[key] = min(own, wanted.get(key, own))
     has_repository = bool(state.settings.volumes.repository)
+    started_at_ms = {
+        (name, one.request.source): one.started_at_ms
+        for one in state.storage.active()
+        if one.request.kind is OperationKind.BACKUP
+        for name in one.request.names
+    }
     watched = []
     for (name, node_id), (interval_ms, created_at_ms) in sorted(wanted.items()):
         data = state.storage.data_of(node_id, name)
         if state.storage.missing(node_id, set_or_alone(state, node_id, name).names):
             continue  # it must not be backed up, and has a warning of its own
+        running_ms = now_ms - started_at_ms.get((name, node_id), now_ms)
+        is_slow = running_ms > max(SLOW_MS_MIN, interval_ms * SLOW_PERCENT // 100)
         if has_repository and data.backup_failure is not None:
             status = BackupStatus.FAILING
         elif has_repository and data.backup is not None:
-            is_late = now_ms - data.backup.at_ms > LATE_INTERVALS * interval_ms
+            is_late = is_slow or now_ms - data.backup.at_ms > LATE_INTERVALS * interval_ms
             status = BackupStatus.LATE if is_late else BackupStatus.OK
         else:
             is_new = now_ms - created_at_ms <= FIRST_BACKUP_MS
             status = BackupStatus.OK if is_new else BackupStatus.MISSING
-        watched.append(WatchedVolume(data, state.name_of_node(node_id), status))
+        watched.append(WatchedVolume(data, state.name_of_node(node_id), status, running_ms))
     return watched
 
 
@@ -109,6 +121,13 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
     warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
     if others := failing[FAILURES_SHOWN_MAX:]:
         warnings.append(f"{_subject(others)} failing to back up too; see cube volume ls")
+    if slow := [volume for volume in (*missing, *late) if volume.running_ms]:
+        slowest = max(slow, key=lambda volume: volume.running_ms)
+        warnings.append(
+            f"{_subject(slow)} still being backed up, after {format_duration(slowest.running_ms)}; "
+            f"cube volume cancel {slowest.data.name} stops it"
+        )
+        missing, late = ([one for one in some if not one.running_ms] for some in (missing, late))
     if missing:
         hint = f"cube volume backup {missing[0].data.name} makes one"
         warnings.append(f"{_subject(missing)} still without a backup; {hint}")

@@ -347,3 +347,13 @@ def test_job_that_is_run_again_finds_the_volume_that_was_moved_after_its_removal
     cluster.submit(job("db", {"g": mounting("db")}))
     cluster.settle()
     assert cluster.where("db") == {0: "c"}
+
+
+def test_drain_starts_a_few_moves_of_other_jobs_beside_slow_ones() -> None:
+    cluster = with_databases("one", "two", "three", "four", "five")
+    drain(cluster)
+    for _ in range(4):
+        start(cluster)
+        assert proposed(cluster) is None
+        cluster.now_ms += 600_000
+    assert proposed(cluster) is None

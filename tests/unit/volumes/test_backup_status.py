@@ -156,6 +156,20 @@ def test_status_warns_about_a_backup_that_is_two_intervals_old() -> None:
     )
 
 
+@pytest.mark.parametrize(("has_backup", "quiet_hours", "hours"), [(True, 5, 7), (False, 0, 2)])
+def test_status_warns_about_a_backup_that_runs_too_long(
+    has_backup: bool, quiet_hours: int, hours: int
+) -> None:
+    cluster = running(spec("data", data=VolumeOptions(backup_ms=24 * HOUR_MS)))
+    if has_backup:
+        back_up(cluster)
+    start(cluster, OperationKind.BACKUP)
+    assert warned(cluster, quiet_hours) == ""
+    assert warned(cluster, hours) == (
+        f"volume data is still being backed up, after {hours}h; cube volume cancel data stops it"
+    )
+
+
 def test_status_shows_why_a_backup_failed_until_one_succeeds() -> None:
     cluster = running(spec("data"))
     back_up(cluster)
