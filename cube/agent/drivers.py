@@ -9,7 +9,7 @@ from pathlib import Path
 from cube.agent.confined import why_no_processes
 from cube.cluster.state_feed import StateFeed
 from cube.config import Config, Switch
-from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
+from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry, default_pids
 from cube.drivers.process.command import has_landlock
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
@@ -69,6 +69,7 @@ def make_drivers(
             allow=docker.allow,
             no_new_privileges=docker.no_new_privileges,
             pids_max=docker.pids_max,
+            pids_default=default_pids(),
             log_file_bytes=config.logs.file_size_bytes,
             log_files=config.logs.files,
             data_dir=config.node.data_dir,

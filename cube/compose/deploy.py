@@ -6,7 +6,7 @@ import re
 
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, is_process
-from cube.model.job import COUNT_MAX, PIDS_MAX, GroupSpec
+from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 from cube.model.units import SIZE_BYTES_MAX
@@ -245,7 +245,7 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     if pids is None:
         pids, origin = section.whole("pids_limit"), section.at("pids_limit")
     if pids is not None:  # 0 and -1 mean unlimited
-        group.put("resources.pids", pids if pids > 0 else PIDS_MAX, origin)
+        group.put("resources.pids", pids if pids > 0 else PIDS_UNLIMITED, origin)
     elif not is_process(section):
         group.put("resources.pids", PIDS_MAX, origin)
     _gpus(section, reserved, group)

@@ -157,7 +157,7 @@ SERVICE = {
     "oom_kill_disable": _warned("a task that exceeds its memory limit is killed; raise mem_limit"),
     "oom_score_adj": _warned("is not set; reserve memory with mem_reservation instead", 0),
     "pid": _honoured("docker.pid: host"),
-    "pids_limit": _honoured("resources.pids; unlimited by default"),
+    "pids_limit": _honoured("resources.pids; up to 32,768 by default, and -1 lifts the limit"),
     "platform": _honoured("placement constraints on node.os and node.arch"),
     "ports": _honoured(
         "ports, each called as its port in the container: CUBE_ADDR_8080; "

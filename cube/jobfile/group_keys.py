@@ -113,7 +113,8 @@ RESOURCES = Section(
     Key(
         "pids",
         type=Integer(1, PIDS_MAX),
-        help="The maximum number of processes and threads.",
+        help="The maximum number of processes and threads. The highest value leaves a "
+        "container's limit to its node.",
         process_help=_NEEDS_ROOT,
     ),
     defaults=GroupSpec(),

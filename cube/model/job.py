@@ -32,7 +32,10 @@ PORT_RANGE_MAX = 20_001
 RANGE_PORTS_MAX = 32_768  # maximum number of ports in all of a job's ranges
 CHECKS_MAX = 16  # maximum number of health checks per group
 HOOKS_MAX = 16  # maximum number of hooks of each kind per group
-PIDS_MAX = 4_194_304  # the kernel's PID_MAX_LIMIT, which therefore means "unlimited"
+# The kernel's PID_MAX_LIMIT. Stored compose services without a limit have this value, so it leaves a
+# container's limit to its node. No host can have more than PIDS_UNLIMITED processes.
+PIDS_MAX = 4_194_304
+PIDS_UNLIMITED = PIDS_MAX - 1
 MOUNTS_MAX = 64  # maximum number of mounts per group
 ENV_MAX = 512  # maximum number of environment variables per group
 ENV_BYTES_MAX = 64 * 1024  # maximum total size of a group's variable names and values

@@ -14,7 +14,7 @@ from cube.drivers.docker.mounts import mount_fields
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
-from cube.model.job import PIDS_MAX, DockerOptions
+from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, DockerOptions
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
@@ -241,8 +241,12 @@ def _limits(launch: Launch, settings: DockerSettings) -> dict[str, object]:
         limits["Memory"] = launch.memory_limit_bytes
         # This is memory plus swap, so without memory_swap the task gets no swap.
         limits["MemorySwap"] = launch.memory_limit_bytes + launch.docker.memory_swap_bytes
-    pids = min(launch.pids_limit or PIDS_MAX, settings.pids_max or PIDS_MAX)
-    if pids < PIDS_MAX:
+    pids = launch.pids_limit or PIDS_MAX
+    if settings.pids_max:
+        pids = min(pids, settings.pids_max)
+    elif launch.pids_limit == PIDS_MAX:
+        pids = settings.pids_default
+    if pids < PIDS_UNLIMITED:
         limits["PidsLimit"] = pids
     return limits
 

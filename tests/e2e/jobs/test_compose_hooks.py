@@ -63,7 +63,7 @@ def test_hooks_run_once_per_start_and_a_failed_post_start_ends_the_task(
     start = ["post a b /etc 0", "NoNewPrivs:\t0"]
     assert log() == ["pre a 0", *start]
     (app,) = [task for task in cluster.tasks(name) if task["name"] == f"{name}.app.0"]
-    assert not engine.inspect_container(app["handle"])["HostConfig"]["PidsLimit"]
+    assert engine.inspect_container(app["handle"])["HostConfig"]["PidsLimit"] > 1024
     (node,) = cluster.running()
     node.kill()
     cluster.wait_ready(cluster.start(node))

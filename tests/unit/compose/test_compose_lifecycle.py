@@ -17,6 +17,7 @@ def test_service_has_the_default_limits_of_docker() -> None:
     group = service({"mem_limit": "64m"})
     assert group.docker.new_privileges
     assert (group.pids, group.docker.memory_swap_bytes) == (PIDS_MAX, 64 << 20)
+    assert service({"pids_limit": -1}).pids == 4_194_303
     assert not service({"security_opt": ["no-new-privileges=true"]}).docker.new_privileges
 
 

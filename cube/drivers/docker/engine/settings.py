@@ -7,7 +7,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from cube.drivers.process.host import read_text
+
 CONTAINERS_GROUP = "cube.slice"  # parent cgroup of containers on cgroup v2
+PIDS_DEFAULT = 32_768  # the most that thread-hungry servers such as Cassandra ask for
 
 
 class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,6 +25,7 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     allow: tuple[str, ...] = ()
     no_new_privileges: bool = False  # overrides DockerOptions.new_privileges
     pids_max: int = 0  # upper bound for each container's process limit; 0 means none
+    pids_default: int = PIDS_DEFAULT  # the limit if neither the job nor pids_max sets one
     # creating or starting a container takes seconds under load; a call that exceeds this means that
     # the engine has hung
     call_timeout_ms: int = 30_000
@@ -33,6 +37,12 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_file_bytes: int = 10 << 20  # maximum size of each container log file
     log_files: int = 2
     data_dir: str = ""  # holds the lease file; without it, leased containers cannot start
+
+
+def default_pids(kernel: str = "/proc/sys/kernel") -> int:
+    """Return PIDS_DEFAULT, or less if a fork bomb could then take over half of the host's limit."""
+    limits = (read_text(f"{kernel}/{name}").strip() for name in ("pid_max", "threads-max"))
+    return min([PIDS_DEFAULT, *(int(text) // 2 for text in limits if text.isdecimal())])
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ import requests
 from cube.drivers.docker import containers, mesh
 from cube.drivers.docker.engine.engine import describe
 from cube.drivers.docker.engine.failures import explain, own_pull_failed, shorten
-from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.engine.settings import DockerSettings, default_pids
 from cube.drivers.docker.health import listed_health
 from cube.drivers.docker.labels import NodeLabels, network_names, observe, time_ns
 from cube.drivers.docker.networks import routes, subnets
@@ -54,9 +54,39 @@ def test_node_can_tighten_the_limits_of_a_container() -> None:
         config = cast("dict[str, Any]", container_config(launch, MARKS, settings, "json-file"))
         return config["HostConfig"]["SecurityOpt"], config["HostConfig"].get("PidsLimit")
 
-    assert limits(DockerSettings()) == ([], None)
+    assert limits(DockerSettings()) == ([], 32_768)
     strict = DockerSettings(no_new_privileges=True, pids_max=50)
     assert limits(strict) == (["no-new-privileges"], 50)
+
+
+@pytest.mark.parametrize(
+    ("asked", "pids_max", "expected"),
+    [
+        (4_194_304, 0, 32_768),
+        (4_194_304, 50_000, 50_000),
+        (100_000, 0, 100_000),
+        (4_194_303, 0, None),
+        (4_194_303, 50, 50),
+    ],
+)
+def test_job_can_lift_the_default_process_limit_but_not_the_nodes_own(
+    asked: int, pids_max: int, expected: int | None
+) -> None:
+    launch = msgspec.structs.replace(LAUNCH, pids_limit=asked)
+    config = container_config(launch, MARKS, DockerSettings(pids_max=pids_max), "json-file")
+    assert cast("dict[str, Any]", config)["HostConfig"].get("PidsLimit") == expected
+
+
+@pytest.mark.parametrize(
+    ("pid_max", "threads_max", "expected"),
+    [(4_194_304, 500_000, 32_768), (32_768, 500_000, 16_384), (4_194_304, 15_000, 7_500)],
+)
+def test_default_process_limit_leaves_half_of_a_small_host(
+    tmp_path: Path, pid_max: int, threads_max: int, expected: int
+) -> None:
+    (tmp_path / "pid_max").write_text(f"{pid_max}\n")
+    (tmp_path / "threads-max").write_text(f"{threads_max}\n")
+    assert default_pids(str(tmp_path)) == expected
 
 
 # -- networks -------------------------------------------------------------------------------------
