@@ -64,16 +64,7 @@ def make_drivers(
         # Imported lazily, because the Docker SDK accounts for a fifth of the agent's import time.
         from cube.drivers.docker.driver import DockerDriver
 
-        settings = DockerSettings(
-            host=docker.host or None,
-            allow=docker.allow,
-            no_new_privileges=docker.no_new_privileges,
-            pids_max=docker.pids_max,
-            pids_default=default_pids(),
-            log_file_bytes=config.logs.file_size_bytes,
-            log_files=config.logs.files,
-            data_dir=config.node.data_dir,
-        )
+        settings = _docker_settings(config)
         drivers["docker"] = DockerDriver(
             cluster_id,
             node_id,
@@ -173,3 +164,17 @@ def process_driver_notice(config: Config, *, is_root: bool) -> str:
         "each with an account of its own" if is_root else f"as this agent's own account: {risk}"
     )
     return f"off; {SWITCH} runs them, {account_note}"
+
+
+def _docker_settings(config: Config) -> DockerSettings:
+    docker = config.drivers.docker
+    return DockerSettings(
+        host=docker.host or None,
+        allow=docker.allow,
+        no_new_privileges=docker.no_new_privileges,
+        pids_max=docker.pids_max,
+        pids_default=default_pids(),
+        log_file_bytes=config.logs.file_size_bytes,
+        log_files=config.logs.files,
+        data_dir=config.node.data_dir,
+    )

@@ -125,6 +125,7 @@ class Hangs:
             response.raise_for_status()
         except ENGINE_ERRORS:
             return
+        listed: Mapping[str, Any]
         listed = next((one for one in response.json() if reference in _references(one)), {})
         if not listed and kind == "containers":
             return
