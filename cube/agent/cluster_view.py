@@ -40,6 +40,7 @@ from cube.model.leases import leaderless_warning
 from cube.model.levels import versions
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
+from cube.model.security.join_tokens import endless_token_warnings, enrolment_warnings
 from cube.model.views.forecast import HostForecastView
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
@@ -295,6 +296,8 @@ class ClusterView:
             Topic.DRIVERS: silent_drivers(state),
             Topic.NETWORK: self._network_warnings(state.nodes, state.settings),
             Topic.CA_ROTATION: [_rotation_warning(state)],
+            Topic.JOIN_TOKENS: endless_token_warnings(state.trust.all_join_tokens()),
+            Topic.ENROLMENTS: enrolment_warnings(state.trust.join_tokens, now_ms),
             Topic.CLOCKS: [clocks],
             Topic.RELEASES: [self._versions.of(state.nodes)],
             Topic.AGENTS: failing(members),

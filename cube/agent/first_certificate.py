@@ -20,6 +20,7 @@ from cube.model.security.trust import (
     shared_join_secret,
 )
 from cube.ports.cluster import BootstrapView
+from cube.ports.trust import RefusalCode
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.adapters.http_join import HttpJoin
 from cube.trust.adapters.tls import CERTIFICATE
@@ -34,7 +35,8 @@ NONCE_BYTES = 16  # a nonce prevents an old response from being replayed
 class FirstCertificate:
     """The procedure by which a node obtains its first certificate.
 
-    Hosts that share a secret file (`bootstrap_expect`) trust each other without a join token.
+    Hosts that share a secret file (`bootstrap_expect`) trust each other without a join token,
+    until the cluster is an hour old.
     """
 
     def __init__(self, base: Base) -> None:
@@ -81,8 +83,20 @@ class FirstCertificate:
         if enrolment.is_done(token):
             return
         refusal = await enrolment.run(addresses, token, self._base.node_id, self._base.trust.names)
-        if refusal is not None:
-            raise Unavailable(f"the cluster does not let this node in: {refusal.message}")
+        if refusal is None:
+            return
+        why = refusal.message
+        if refusal.code is RefusalCode.WRONG_SECRET and self._is_shared(token):
+            why = (
+                "[cluster] secret_file admits nodes only in a cluster's first hour; run `cube cluster "
+                "join-token` on a node of the cluster, and start this agent with CUBE_JOIN_TOKEN"
+            )
+        raise Unavailable(f"the cluster does not let this node in: {why}")
+
+    def _is_shared(self, token: JoinToken | None) -> bool:
+        """Return True if the token was derived from the shared secret."""
+        shared = self._shared_secret
+        return bool(token and shared and token.secret == shared_join_secret(shared))
 
     @property
     def _can_enrol(self) -> bool:
@@ -101,8 +115,9 @@ class FirstCertificate:
             return None
         auth = self._config.auth
         text = auth.join_token or _read_join_token(auth.join_token_file)
-        if text and not fingerprint:
-            return parse_join_token(text)
+        # A rebuilt host still has its bootstrap_expect, but needs a token after the first hour.
+        if text and fingerprint in ("", (given := parse_join_token(text)).fingerprint):
+            return given
         if self._shared_secret is None:
             raise BadConfig(
                 [

@@ -294,8 +294,8 @@ def _next_node_lines(config: Config, agent: Agent) -> list[str]:
     """Return the lines of the startup banner that explain how to add another node.
 
     The agent that created the cluster prints a join token once. It prints the token only to a
-    terminal, because other users may be able to read redirected output. A token without an expiry
-    is never printed.
+    terminal, because other users may be able to read redirected output. A token that comes from
+    `secret_file` is never printed.
     """
     if config.insecure:
         line = f"cube agent --insecure --join {agent.http_address} {_second_agent_flags(config, agent)}"

@@ -51,8 +51,10 @@ ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for
 # that completed, and has taken at least STUCK_MS_MIN.
 STUCK_FACTOR, STUCK_MS_MIN = 2, 120_000
 REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
-# These warnings describe planned work or the cluster's size, so they are only notes.
-EXPECTED_TOPICS = frozenset({Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES})
+# These warnings describe planned work, a choice or the cluster's size, so they are only notes.
+EXPECTED_TOPICS = frozenset(
+    {Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES, Topic.JOIN_TOKENS}
+)
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]

@@ -57,6 +57,8 @@ class Topic(enum.StrEnum):
     NETWORK = "network"
     PORTS = "ports"  # recorded only by release 0.3.0
     CA_ROTATION = "ca_rotation"
+    JOIN_TOKENS = "join_tokens"
+    ENROLMENTS = "enrolments"
     CLOCKS = "clocks"
     RELEASES = "releases"
     AGENTS = "agents"

@@ -33,7 +33,9 @@ OLDEST_LEVEL = 4
 SINCE: dict[str, int] = {
     "AdoptVolume": 5,
     "AnnounceShutdown": 5,
+    "DockerOptions.metadata": 5,
     "DockerOptions.volumes": 5,
+    "Enrolled": 5,
     "FailureCode.BAD_ARCHIVE": 5,
     "FailureCode.UPLOAD_BROKEN": 5,
     "Finding.is_expected": 5,
@@ -48,6 +50,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.time_limit_ms": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
+    "JoinTokenRecord.awaited": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
     "NoteTokenUse": 5,

@@ -5,6 +5,8 @@ The tokens' secrets are handled in cube.model.security.trust.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from cube.model.ids import NodeId
@@ -16,8 +18,17 @@ JOIN_TOKENS_MAX = 100
 JOIN_USES_MAX = 250
 JOIN_LIFETIME_MS = 3_600_000  # default token lifetime; long enough to set up the next host
 
+ARRIVAL_MS = 300_000  # a node normally registers within seconds of its enrolment
+
 # description of a permanent token
 PERMANENT = "of [cluster] secret_file, or made by an older version"
+
+
+class Enrolled(msgspec.Struct, frozen=True):
+    """A host that has received the cluster's keys, but has not registered as a node."""
+
+    node_id: NodeId
+    at_ms: int
 
 
 class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +45,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     used_by: tuple[NodeId, ...] = ()  # nodes that used the token, oldest first
     made_by: str = ""  # actor that created the token
     description: str = ""
+    awaited: tuple[Enrolled, ...] = ()  # oldest first, and at most JOIN_USES_MAX
 
     def __repr__(self) -> str:
         return f"JoinTokenRecord({self.id})"
@@ -59,6 +71,27 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
             count = "another node" if self.uses == 1 else f"{self.uses} nodes"
             return f"this join token was used by {count} already"
         return ""
+
+
+def endless_token_warnings(tokens: Iterable[JoinTokenRecord]) -> list[str]:
+    """Return a warning for each token that admits nodes for ever."""
+    return [
+        f"join token {token.id} never expires; whoever has it can obtain the cluster's keys, so "
+        f"remove it when you no longer need it: cube cluster join-token rm {token.id}"
+        for token in tokens
+        if token.expires_at_ms is None and not token.is_used_up
+    ]
+
+
+def enrolment_warnings(tokens: Iterable[JoinTokenRecord], now_ms: int) -> list[str]:
+    """Return a warning for each token with which someone took the keys, and added no node."""
+    return [
+        f"a host obtained the cluster's keys with join token {token.id}, but no node joined; if "
+        f"it was yours, run cube cluster join-token rm {token.id}, and otherwise cube cluster "
+        "rotate-ca --revoke-tokens"
+        for token in tokens
+        if any(now_ms - one.at_ms >= ARRIVAL_MS for one in token.awaited)
+    ]
 
 
 def join_command(address: str, token: str, *, is_service: bool = False) -> str:

@@ -8,10 +8,15 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
+from cube.model.ids import NodeId
+from cube.model.levels import SINCE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import (
+    JOIN_LIFETIME_MS,
     JOIN_TOKENS_MAX,
     JOIN_USES_MAX,
+    PERMANENT,
+    Enrolled,
     JoinTokenRecord,
     join_token_id,
 )
@@ -20,6 +25,8 @@ from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 
+# From this level on, the permanent token expires, and an enrolment without a node is remembered.
+LIMITED_LEVEL = SINCE["JoinTokenRecord.awaited"]
 _NO_PERMANENT = {"join_token_hash": b"", "join_token_sealed": b""}
 
 
@@ -81,6 +88,9 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
         return Done(changed=False)
     used_by = (*token.used_by, body.node_id)[-JOIN_USES_MAX:]
     used = msgspec.structs.replace(token, used_by=used_by)
+    if draft.level >= LIMITED_LEVEL:
+        awaited = (*token.awaited, Enrolled(body.node_id, draft.now_ms))[:JOIN_USES_MAX]
+        used = msgspec.structs.replace(used, awaited=awaited)
     # The permanent token is not in this list, so its uses are not counted.
     tokens = tuple(
         used if candidate.hash == body.hash else candidate for candidate in trust.join_tokens
@@ -88,6 +98,34 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     message = f"let in node {body.node_id}"
     change_trust(draft, "join_token_used", token.id, message, join_tokens=tokens)
     return Done()
+
+
+def note_arrival(draft: Draft, node_id: NodeId) -> None:
+    """Stop waiting for an enrolled node, because it has registered."""
+    tokens = tuple(
+        msgspec.structs.replace(
+            token, awaited=tuple(one for one in token.awaited if one.node_id != node_id)
+        )
+        for token in draft.trust.join_tokens
+    )
+    if tokens != draft.trust.join_tokens:
+        draft.trust = msgspec.structs.replace(draft.trust, join_tokens=tokens)
+
+
+def limit_permanent_token(draft: Draft) -> None:
+    """Give the permanent token of a cluster that an older release created one more hour."""
+    trust = draft.trust
+    if trust.join_token_hash:
+        limited = JoinTokenRecord(
+            hash=trust.join_token_hash,
+            created_at_ms=draft.now_ms,
+            expires_at_ms=draft.now_ms + JOIN_LIFETIME_MS,
+            description=PERMANENT,
+        )
+        tokens = (limited, *trust.join_tokens)[-JOIN_TOKENS_MAX:]
+        draft.trust = msgspec.structs.replace(
+            trust, join_tokens=tokens, join_token_hash=b"", join_token_sealed=b""
+        )
 
 
 def remove(draft: Draft, body: c.RemoveJoinToken) -> Outcome:
@@ -121,14 +159,16 @@ def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
 
 
 def _pruned(tokens: tuple[JoinTokenRecord, ...], now_ms: int) -> tuple[JoinTokenRecord, ...]:
-    """Return the unexpired tokens.
+    """Return the tokens that are unexpired, or that record an enrolment without a node.
 
-    If their number has reached the limit, also drop the oldest token that has no uses left.
+    If their number has reached the limit, also drop the oldest token that admits no new node.
     """
-    remaining = tuple(token for token in tokens if not token.is_expired(now_ms))
+    remaining = tuple(token for token in tokens if token.awaited or not token.is_expired(now_ms))
     if len(remaining) < JOIN_TOKENS_MAX:
         return remaining
-    oldest = next((token for token in remaining if token.is_used_up), None)
+    oldest = next(
+        (token for token in remaining if token.is_used_up or token.is_expired(now_ms)), None
+    )
     return tuple(token for token in remaining if token is not oldest)
 
 

@@ -10,6 +10,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.join_tokens import LIMITED_LEVEL, limit_permanent_token
 from cube.statemachine.handlers.network import keep_ports_public
 
 
@@ -32,6 +33,8 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
     if draft.level < PRIVATE_PORTS_LEVEL <= body.level:
         keep_ports_public(draft)
     draft.level = body.level
+    if draft.level >= LIMITED_LEVEL:
+        limit_permanent_token(draft)
     announce(draft, "level", what=f"{body.level}")
     return Done()
 

@@ -23,6 +23,7 @@ from cube.model.restarts import (
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation
+from cube.statemachine.handlers.join_tokens import note_arrival
 from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
@@ -69,6 +70,7 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
             joined_at_ms=draft.now_ms,
         )
         draft.put_node(node, "registered")
+        note_arrival(draft, node.id)
         if draft.settings.rebalance:
             draft.rebalance_since_ms = draft.now_ms
         return NodeRegistered(node.id, node.name)

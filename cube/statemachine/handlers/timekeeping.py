@@ -25,7 +25,7 @@ from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.security.join_tokens import JoinTokenRecord
+from cube.model.security.join_tokens import Enrolled, JoinTokenRecord
 from cube.model.security.rotation import CaRotation
 from cube.model.security.trust import TokenRecord, TrustState
 from cube.model.storage.operations import (
@@ -50,6 +50,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     BackupRecord: ("at_ms",),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
+    Enrolled: ("at_ms",),
     Failover: ("at_ms",),
     Forgotten: ("at_ms",),
     HistoryEntry: ("at_ms",),
@@ -93,6 +94,7 @@ LOWER_BOUNDS: dict[type, tuple[str, ...]] = {Failover: ("good_until_ms",), Stand
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron", "forgotten"),
+    JoinTokenRecord: ("awaited",),
     Repository: ("images",),
     Standby: ("copy",),
     Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),

@@ -150,7 +150,7 @@ def make_trust(
     The files are the node's key, the CA, the node's certificate (written last), the operator's
     token and the pending log command. Calling this again after a crash regenerates everything. That
     is safe because nothing leaves the host until the cluster's id is saved in the node's record. If
-    `join_secret` is None, a random secret with a limited lifetime is used.
+    `join_secret` is None, a random secret is used. Either kind expires after an hour.
     """
     ca_key = authority.make_key()
     ca_pem = authority.make_ca(cluster_id, ca_key, now_ms)
@@ -167,7 +167,7 @@ def make_trust(
         ca_certificate_pem=ca_pem,
         ca_key_sealed=seal_envelope(keys.cluster_key, CA_KEY_PURPOSE, ca_key.encode()),
         join_token_hash=secret_hash(join_token.secret),
-        join_token_lifetime_ms=JOIN_LIFETIME_MS if join_secret is None else None,
+        join_token_lifetime_ms=JOIN_LIFETIME_MS,
         gossip_key=first_gossip_key(keys, seal_envelope),
         operator=None
         if operator is None

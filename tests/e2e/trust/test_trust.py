@@ -11,6 +11,7 @@ import sys
 import urllib.error
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -372,8 +373,7 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
         wait_for(f"{node.name} is ready", node.is_ready)
     wait_for("all see all", lambda: secure.all_ready(3))
     assert len({node.get("/v1/status")["cluster_id"] for node in nodes}) == 1
-    # The join token must not be logged, because a token based on the shared secret would never
-    # expire.
+    # The join token must not be logged, because it is derived from the shared secret.
     assert all("CUBE-1-" not in node.log.read_text() for node in nodes)
     # A fourth host joins with the same secret and no token.
     later = secure.add("n4")
@@ -381,6 +381,24 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
     config.write_text(f'[cluster]\nsecret_file = "{shared}"\n')
     secure.start(later, nodes[0], arguments=["--config", str(config)])
     wait_for("it joined", later.is_ready)
+
+    def join_tokens(*arguments: str) -> Any:
+        command = ("cluster", "join-token", *arguments, "-o", "json")
+        return json.loads(secure.cube(*command, data_dir=founders[0].directory).stdout)
+
+    # Once the secret no longer admits nodes, a rebuilt host is told to bring a token.
+    [first] = join_tokens("ls")["items"]
+    assert first["expires_at"] is not None
+    token = join_tokens("--rotate")["token"]
+    config.write_text(f'[cluster]\nbootstrap_expect = 3\njoin = {join}\nsecret_file = "{shared}"\n')
+    rebuilt = secure.add("n5")
+    rebuilt.trusted = founders[0].directory
+    secure.start(rebuilt, arguments=["--config", str(config)])
+    wait_for("it is refused", lambda: "in a cluster's first hour" in rebuilt.log.read_text())
+    rebuilt.kill()
+    config.write_text(f'{config.read_text()}[auth]\njoin_token = "{token}"\n')
+    secure.start(rebuilt, arguments=["--config", str(config)])
+    wait_for("it joined with the token", rebuilt.is_ready)
 
 
 def test_gossip_key_rotation_keeps_all_nodes_ready(secure: TestCluster) -> None:

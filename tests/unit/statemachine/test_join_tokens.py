@@ -9,10 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model import commands as c
+from cube.model.cluster import ClusterState
 from cube.model.events import ClusterEvent, NodeEvent
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, join_token_id
+from cube.model.security.join_tokens import (
+    JOIN_TOKENS_MAX,
+    JOIN_USES_MAX,
+    endless_token_warnings,
+    enrolment_warnings,
+    join_token_id,
+)
 from cube.model.security.trust import GossipKey, TokenRecord, TokenRole
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 from cube.statemachine.snapshot import dump, load
@@ -58,6 +65,7 @@ def test_join_token_expires_according_to_the_leaders_clock() -> None:
     machine.now_ms += 1
     assert "expired" in rejection_message(machine.do(use(B)))
     assert "expired" in rejection_message(machine.do(use(A)))
+    machine.do(c.RegisterNode(facts("n9", id=A, level=5)))  # or else the token is kept as evidence
     machine.do(create(OTHER, lifetime_ms=None))
     assert [token.hash for token in machine.state.trust.join_tokens] == [OTHER]
     machine.now_ms += 1000 * HOUR_MS
@@ -74,7 +82,7 @@ def test_removed_join_token_admits_no_nodes() -> None:
 
 
 def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None:
-    """A permanent token comes from [cluster] secret_file or from an older release."""
+    """A permanent token is left by an older release, until the feature level rises."""
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     machine.now_ms += 10 * LIFETIME_MS_MAX
@@ -86,6 +94,52 @@ def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None
     assert machine.do(c.RemoveJoinToken(join_token_id(OLD))) == Done()
     assert "removed" in rejection_message(machine.do(use(A, OLD)))
     assert machine.do(use()) == Done()
+
+
+@pytest.mark.promise("P2")
+def test_permanent_join_token_expires_an_hour_after_the_upgrade() -> None:
+    machine = Machine(state=ClusterState(level=4))
+    machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
+    assert len(endless_token_warnings(machine.state.trust.all_join_tokens())) == 1
+    machine.now_ms += 100 * HOUR_MS
+    machine.do(c.RaiseLevel(5))
+    assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
+    machine.now_ms += HOUR_MS - 1000
+    assert machine.do(use(A, OLD)) == Done()
+    machine.now_ms += 1000
+    assert "expired" in rejection_message(machine.do(use(B, OLD)))
+
+
+def test_endless_join_token_is_reported_until_it_is_used_up() -> None:
+    machine = Machine()
+    machine.do(create(OTHER))
+    machine.do(create(lifetime_ms=None))
+    [warning] = endless_token_warnings(machine.state.trust.all_join_tokens())
+    assert f"cube cluster join-token rm {ID}" in warning
+    machine.do(use())
+    assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
+
+
+@pytest.mark.promise("P2")
+def test_enrolment_without_a_node_is_reported_until_its_token_is_removed() -> None:
+    machine = Machine(state=ClusterState(level=5))
+    honest = facts("n9", level=5)
+
+    def warnings() -> list[str]:
+        return enrolment_warnings(machine.state.trust.join_tokens, machine.now_ms)
+
+    machine.do(create(OTHER))
+    machine.do(use(honest.id, OTHER))
+    machine.do(c.RegisterNode(honest))
+    machine.do(create())
+    machine.do(use())
+    assert warnings() == []
+    machine.now_ms += 2 * HOUR_MS
+    machine.do(create(OLD))  # drops the expired tokens
+    [warning] = warnings()
+    assert f"with join token {ID}, but no node joined" in warning
+    machine.do(c.RemoveJoinToken(ID))
+    assert warnings() == []
 
 
 def test_new_cluster_starts_with_an_expiring_join_token() -> None:

@@ -13,7 +13,7 @@ from cube.host.file_disk import FileDisk
 from cube.model import commands as c
 from cube.model.encoding import codec
 from cube.model.ids import ClusterId, CommandId, NodeId
-from cube.model.outcome import Done
+from cube.model.outcome import Done, Rejected, RejectReason
 from cube.model.security.join_tokens import JOIN_LIFETIME_MS
 from cube.model.security.trust import (
     NodeKeys,
@@ -107,14 +107,17 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
     assert isinstance(asyncio.run(service.enrol("h", enrol_request)), EnrolRefusal)
 
 
-def test_shared_join_secret_has_no_expiry_or_usage_limit(directory: Path) -> None:
+def test_shared_join_secret_admits_any_number_of_nodes_for_an_hour(directory: Path) -> None:
     new_trust = bootstrap_trust(directory, join_secret=shared_join_secret(b"shared"))
     machine = Machine()
     machine.do(new_trust.command)
-    machine.now_ms += 1000 * JOIN_LIFETIME_MS
+    machine.now_ms += 3_500_000
     for number in range(300):
         use = c.UseJoinToken(secret_hash(new_trust.join_token.secret), NodeId(f"n{number}"))
         assert machine.do(use) == Done()
+    machine.now_ms += 100_000
+    late = c.UseJoinToken(secret_hash(new_trust.join_token.secret), NodeId("late"))
+    assert machine.do(late) == Rejected(RejectReason.REFUSED, "this join token has expired")
 
 
 def test_bootstrap_leaves_no_plaintext_secret_in_log_or_snapshot(directory: Path) -> None:

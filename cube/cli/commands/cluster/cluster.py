@@ -176,7 +176,7 @@ def _read_ca(path: str) -> str:
 def new_secret(settings: Settings, file: str | None) -> None:
     """Generate a secret for [cluster] secret_file.
 
-    Copy the same file to every host that uses bootstrap_expect.
+    Copy the same file to every host that uses bootstrap_expect. It admits hosts for an hour.
     """
     text = secrets.token_hex(SECRET_BYTES) + "\n"
     if file is None or file == "-":
