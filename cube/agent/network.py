@@ -18,12 +18,15 @@ from cube.model.errors import Unavailable
 from cube.model.network.addressing import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
 from cube.model.parsing.addresses import is_loopback
 from cube.network.adapters.linux import host, ranges
+from cube.network.adapters.linux.egress import LinuxEgress
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.adapters.linux.names import Names
 from cube.network.adapters.linux.network import PROBE_ID, RECORD_FILE, LinuxNetwork
 from cube.network.adapters.linux.probe import LinuxProbe
+from cube.network.adapters.linux.tools import find
 from cube.network.adapters.name_server import AsyncNameServer
 from cube.network.core.host_interface import Network
+from cube.network.egress_loop import EgressLoop
 from cube.network.network_loop import NetworkLoop
 from cube.network.path_probes import PathProbes
 from cube.network.resolver import Resolver
@@ -75,6 +78,11 @@ class NodeNetworking:
             probe, self._network, lambda: self._loop.real, base.state, base.facts_changed.set
         )
         self._sites = NodeSites(base, self._remote_engine_reason)
+        self._egress: EgressLoop | None = None
+        is_able = os.geteuid() == 0 and find("nft") and not self._remote_engine_reason()
+        if is_able and not base.config.insecure:
+            egress = LinuxEgress(base.disk, wanted.interface, self.identities)
+            self._egress = EgressLoop(base.node_id, base.feed, egress)
         self.launches = LaunchNetworks(
             node_id=base.node_id,
             states=base.feed,
@@ -83,6 +91,7 @@ class NodeNetworking:
             sites=self._sites.loop,
             search_domains=self._names.search_domains,
             is_local=host.is_local,
+            egress=self._egress,
         )
 
     def _remote_engine_reason(self) -> str:
@@ -184,6 +193,8 @@ class NodeNetworking:
             "ipv6_relay": self.held.relay_ipv6(host.restricts_published_ports),
             "path_probes": self._probes.run(),
         }
+        if self._egress is not None:
+            own["egress"] = self._egress.run()
         return {**own, **self._sites.loops(node)}
 
 

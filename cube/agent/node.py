@@ -128,6 +128,7 @@ class Node:
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
         self._worker_loop = self._make_worker_loop()
+        self.local_tasks.egress = outside.launches.egress
         self.local_tasks.attachments = self._worker_loop.attachments
         self.local_tasks.interruptions = self._worker_loop.interruptions
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)

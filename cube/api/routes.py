@@ -156,7 +156,7 @@ _JOBS = (
         body=one_offs.OneOffBody, statuses=(201,),
     ),
     _route("GET", "/v1/jobs/{job}/versions", _VIEWER, _READ, jobs.list_versions),
-    _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job),
+    _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job, "only_refusals"),
     _route("GET", "/v1/jobs/{job}/failures", _VIEWER, _READ, failures.list_failures),
     _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),
     _route(

@@ -200,6 +200,14 @@ DOCKER = Section(
         more="network.md#one-network-for-two-groups",
     ),
     Key(
+        "metadata",
+        type=Boolean(),
+        applies=lambda options: options.metadata,
+        help="`true` lets the container reach the cloud's metadata, for example to use the "
+        "instance's role (**allow** `metadata`).",
+        more="network.md#what-containers-cannot-reach",
+    ),
+    Key(
         "cap_drop",
         type=Texts(DOCKER_LIST_MAX, _CAPABILITY, CAP_DROP_ACCEPTED),
         help="Capabilities to drop. `ALL` drops all of them.",

@@ -387,6 +387,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     post_start: tuple[Hook, ...] = ()
     pre_stop: tuple[Hook, ...] = ()
     volumes: tuple[str, ...] = ()  # paths that count as VOLUMEs of the image
+    metadata: bool = False  # may reach the cloud's metadata (cube.model.network.egress)
 
 
 class GroupSpec(msgspec.Struct, frozen=True):

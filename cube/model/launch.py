@@ -167,6 +167,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     ports: tuple[LaunchPort, ...] = ()
     # if None, the `docker` options or the engine's default determine the network
     network: LaunchNetwork | None = None
+    mac_address: str = ""  # subjects a container on an engine's bridge to the egress rules
     partner: str = ""  # handle of the container whose network is shared
     resolver: str = ""  # the shared network's DNS server, if it differs from the container engine's
     # Resolver settings of the partner or the host, which apply unless `docker` has its own.

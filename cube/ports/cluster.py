@@ -27,8 +27,9 @@ from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
 from cube.model.findings import Topic
-from cube.model.ids import CommandId, NodeId
+from cube.model.ids import CommandId, NodeId, TaskId
 from cube.model.launch import LogChunk, TaskStats
+from cube.model.network.egress import Refused
 from cube.model.outcome import Outcome
 from cube.model.security.audit import AuditNote
 from cube.model.security.trust import ApiToken, JoinToken
@@ -314,6 +315,10 @@ class LocalTasks(Protocol):
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         """Return this node's resource usage samples from the last ten minutes, oldest first."""
+        ...
+
+    async def refusals(self, tasks: Sequence[TaskId]) -> set[tuple[TaskId, Refused]]:
+        """Return the destinations that the egress rules refused these tasks in the last hour."""
         ...
 
     def last_answer(self, task: Task, check: str) -> CheckAnswer | None:

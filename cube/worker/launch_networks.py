@@ -19,6 +19,7 @@ from cube.model.parsing.addresses import is_host_ipv4, join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import networks_of
 from cube.network.core.service_address import address_of, client_of, variables
+from cube.network.egress_loop import BRIDGE_MODES, EgressLoop
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
 
@@ -36,15 +37,18 @@ class LaunchNetworks:
         sites: SiteLoop | None = None,
         search_domains: Callable[[], tuple[str, ...]] = tuple,
         is_local: Callable[[str], bool] = lambda _: True,
+        egress: EgressLoop | None = None,
     ) -> None:
         """Create the helper.
 
         `loop` is None if the task network is not set up in this host's kernel. `parent_of` maps a
         node's subnet number to the interface that containers attach to. `sites` adds the settings
         that proxies need. `search_domains` returns the host's DNS search domains.
-        `is_local` tells whether this host has an IPv4 address.
+        `is_local` tells whether this host has an IPv4 address. `egress` is None if this agent
+        cannot filter the traffic of containers.
         """
         self._is_local = is_local
+        self.egress = egress
         self._sites = sites
         self._search_domains = search_domains
         self._node_id = node_id
@@ -99,7 +103,15 @@ class LaunchNetworks:
             self._check_may_use_bridge(launch)
         if launch.network is not None and launch.network.address and self._loop is not None:
             await self._loop.wait_until_connected(launch.network.address)
+        elif self.egress is not None and self._is_on_bridge(launch):
+            mac_address = await self.egress.admit(launch.task_id)
+            launch = msgspec.structs.replace(launch, mac_address=mac_address)
         return launch if self._sites is None else self._sites.ready(launch)
+
+    def _is_on_bridge(self, launch: Launch) -> bool:
+        task = self._states.state.tasks.get(launch.task_id)
+        is_container = task is not None and task.driver == DriverName.DOCKER
+        return is_container and not launch.partner and launch.docker.network_mode in BRIDGE_MODES
 
     def _check_addresses(self, launch: Launch) -> None:
         """Raise DriverFailed if a port is limited to an address that this host does not have."""

@@ -7,18 +7,20 @@ import contextlib
 import logging
 import os
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 
 from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.images.references import canonical, digest_in
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.lifecycle import TaskState
+from cube.model.network.egress import Refused
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
+from cube.network.egress_loop import EgressLoop
 from cube.ports.clock import Clock
 from cube.ports.cluster import CheckAnswer, PastStats
 from cube.ports.driver import Driver
@@ -84,6 +86,7 @@ class DriverTasks:
         """
         self._login_of = login_of
         self.attachments: Attachments | None = None  # set once the worker loop exists
+        self.egress: EgressLoop | None = None  # set if this agent filters containers' traffic
         self.interruptions = Interruptions()  # replaced by that of the worker loop
         self._drivers = drivers
         self._clock = clock
@@ -140,6 +143,9 @@ class DriverTasks:
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         return self.usage.of(task)
+
+    async def refusals(self, tasks: Sequence[TaskId]) -> set[tuple[TaskId, Refused]]:
+        return set() if self.egress is None else await self.egress.refusals(tasks)
 
     def last_answer(self, task: Task, check: str) -> CheckAnswer | None:
         return self.checks.of(task, check)

@@ -19,6 +19,8 @@ ALLOWED: dict[str, str] = {
     "this amounts to root on the host",
     "host_network": '`network_mode = "host"`; such a container can reach every task, and with '
     "`NET_RAW` it can read and forge the traffic of all tasks on the node",
+    "metadata": "`docker.metadata`, which opens the cloud's metadata: the host's credentials and "
+    "its user data, including any join token there",
     "network": "joining a named Docker network; with `host_network`, also another container's network",
     "network_volumes": "NFS, CIFS and Ceph mounts; the node's kernel connects to any server that a "
     "job names, and gets every share that is exported to the node",

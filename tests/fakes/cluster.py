@@ -22,9 +22,10 @@ from cube.model.diagnostics.forecast import Forecast, Surroundings
 from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
 from cube.model.findings import Topic
-from cube.model.ids import CommandId, NodeId
+from cube.model.ids import CommandId, NodeId, TaskId
 from cube.model.launch import END_OF_PAST, LogChunk, TaskStats
 from cube.model.lifecycle import NodeStatus
+from cube.model.network.egress import Refused
 from cube.model.security.audit import AuditNote
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
@@ -345,6 +346,9 @@ class FakeLocalTasks:
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         return tuple(self.past)
+
+    async def refusals(self, tasks: Sequence[TaskId]) -> set[tuple[TaskId, Refused]]:
+        return set()
 
     def last_answer(self, task: Task, check: str) -> CheckAnswer | None:
         return self.answers.get((task.id, check))

@@ -146,7 +146,11 @@ class Container:
         with inside(f"/proc/{self._pid}/ns/net"):
             sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         sock.settimeout(RESPONSE_TIMEOUT_S)
-        sock.connect((address, port))
+        try:
+            sock.connect((address, port))
+        except OSError:
+            sock.close()
+            raise
         return sock
 
 

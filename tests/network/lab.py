@@ -38,6 +38,7 @@ from cube.model.network.addressing import (
 from cube.network.adapters.linux.identity import install_filter
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import (
+    AgentPort,
     DnsClient,
     DownHost,
     Endpoint,
@@ -55,7 +56,7 @@ from tests.faults.networks import Hosts, inside
 RANGE = "10.212.0.0/14"
 MTU = 1420
 PORT = 5432  # the port that tasks listen on
-AGENT_PORT, TUNNEL_PORT = 7700, 7703
+AGENT_PORT, RAFT_PORT, GOSSIP_PORT, TUNNEL_PORT = 7700, 7701, 7702, 7703
 SILENCE_S = 2.0  # how long to wait before concluding that no reply will come
 REPLY_TIMEOUT_S = 60.0  # timeout for expected replies, generous for busy machines
 STRICT = (
@@ -179,6 +180,7 @@ class Cluster:
     host_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
     port_ranges: tuple[PortRange, ...] = ()
     outside_nodes: tuple[str, ...] = ()
+    metadata_users: tuple[str, ...] = ()
     loopback_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
     processes: dict[int, tuple[tuple[Protocol, int], ...]] = field(default_factory=dict)
 
@@ -216,6 +218,11 @@ class Cluster:
                 )
                 for other in sorted(self.down)
             ),
+            agent_ports=tuple(
+                AgentPort(address, protocol, port, address == self.hosts[number])
+                for address in self.hosts.values()
+                for protocol, port in ((Protocol.TCP, RAFT_PORT), (Protocol.UDP, GOSSIP_PORT))
+            ),
             services=tuple(
                 Service(
                     job_id=JobId("j"),
@@ -236,7 +243,9 @@ class Cluster:
             loopback_ports=self.loopback_ports.get(number, ()),
             process_ports=self.processes.get(number, ()),
             local_tasks=tuple(
-                TaskAddress(address, client.networks, TaskId(address))
+                TaskAddress(
+                    address, client.networks, TaskId(address), address in self.metadata_users
+                )
                 for address, (node, client) in self.tasks.items()
                 if node == number
             ),

@@ -214,9 +214,9 @@ def test_every_package_has_a_design_page_that_ends_with_a_decisions_section() ->
 
 
 def test_design_pages_stay_within_the_word_limit() -> None:
-    """Details that concern only one module belong in that module's docstring."""
+    """Details that concern only one module belong in its docstring. Drawings do not count."""
     words = {
-        shown(path): len(path.read_text(encoding="utf-8").split())
+        shown(path): len(" ".join(path.read_text(encoding="utf-8").split("```")[::2]).split())
         for path in FILES
         if path.name == "DESIGN.md"
     }

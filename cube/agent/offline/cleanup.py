@@ -21,6 +21,8 @@ from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Observation, RunState
+from cube.network.adapters.linux.egress import LinuxEgress
+from cube.network.adapters.linux.identity import TaskIdentities
 from cube.network.adapters.linux.network import RECORD_FILE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
@@ -52,6 +54,7 @@ async def end_tasks(config: Config, grace_ms: int = 0) -> int:
             await LinuxNetwork(
                 disk, interface=network.interface, port=network.port, address="", owner=""
             ).take_down()
+        await LinuxEgress(disk, config.network.interface, TaskIdentities(disk)).take_down()
         return sum(counts)
     finally:
         disk.close()

@@ -114,6 +114,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "job": ("Only of this job.", _TEXT),
     "latest": ("1: only the newest of each job.", _FLAG),
     "node": ("Only tasks on this node.", _TEXT),
+    "only_refusals": ("1: only the connections that the answering node has refused.", _FLAG),
     "move.node": ("The node to move the volume to. Default: its standby's.", _example("n2")),
     "restore.node": ("The node to restore the volume on.", _TEXT),
     "import.node": ("The node to put the data on. Default: the volume's.", _TEXT),

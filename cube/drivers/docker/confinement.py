@@ -25,6 +25,7 @@ from cube.drivers.docker.labels import LABEL_TASK, Raw
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import TaskId
 from cube.model.launch import Launch
+from cube.model.network.egress import BRIDGE_MAC_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,8 @@ class Identities(Protocol):
     def mac_address(self, task_id: TaskId) -> str: ...
 
     def confine(self, container_id: str, pid: int, address: str) -> None: ...
+
+    def pin(self, container_id: str, pid: int, mac_address: str) -> None: ...
 
 
 class Confinement:
@@ -90,6 +93,10 @@ class Confinement:
             if name := _chosen_name(config.get("Hostname") or ""):  # it may be an earlier agent's
                 self._host_names[TaskId(config["Labels"][LABEL_TASK])] = name
             self._identities.confine(inspected["Id"], inspected["State"]["Pid"], address)
+        elif (mac := networks.get("bridge", {}).get("MacAddress", "")).startswith(
+            BRIDGE_MAC_PREFIX
+        ):
+            self._identities.pin(inspected["Id"], inspected["State"]["Pid"], mac)
 
     def renew_soon(self, container_id: str) -> None:
         """Confine a container again, because a restart gives it a new network namespace."""

@@ -42,7 +42,7 @@ from cube.drivers.docker.leases.guards import Guards
 from cube.drivers.docker.output import LogRequest, read_output
 from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
 from cube.drivers.docker.reaping import reap
-from cube.drivers.docker.request import check_allowed, container_config
+from cube.drivers.docker.request import check_allowed, container_config, with_mac_address
 from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
 from cube.drivers.docker.stopping import ContainerStopper
@@ -408,10 +408,11 @@ class DockerDriver:
             )
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
+            config = with_mac_address(config, launch.mac_address, client.api_version)
             seen = start_below(parent, config | {"Image": image}, start_with)
             if seen.handle:
                 self._footprints.started(launch.task_id, seen.handle)
-            if endpoint.mac_address:
+            if endpoint.mac_address or (launch.mac_address and launch.network is None):
                 inspected = containers.find(client, self._labels, launch.task_id, launch.attempt)
                 self._confinement.confine(inspected)
             return seen

@@ -6,6 +6,9 @@ The functions are pure, except that they read the size of this host's memory.
 from __future__ import annotations
 
 import math
+from typing import Any
+
+from docker.utils import version_lt
 
 from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
@@ -117,6 +120,21 @@ def container_config(
     if launch.entrypoint == ("",) and not launch.command:
         config["Entrypoint"] = []  # unlike [""], this keeps the image's command
     return config
+
+
+def with_mac_address(config: dict[str, Any], mac_address: str, api_version: str) -> dict[str, Any]:
+    """Return the container's config with a MAC address, if given, for its first bridge."""
+    if not mac_address:
+        return config
+    if version_lt(api_version, "1.44"):  # since then, the address belongs to an endpoint
+        return config | {"MacAddress": mac_address}
+    mode = config["HostConfig"].get("NetworkMode", "default")
+    mode = "bridge" if mode == "default" else mode
+    endpoint = config.get("NetworkingConfig", {}).get("EndpointsConfig", {}).get(mode, {})
+    return config | {
+        "HostConfig": config["HostConfig"] | {"NetworkMode": mode},
+        "NetworkingConfig": {"EndpointsConfig": {mode: endpoint | {"MacAddress": mac_address}}},
+    }
 
 
 def _networking(launch: Launch, endpoint: mesh.Endpoint) -> dict[str, object]:

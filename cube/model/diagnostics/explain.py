@@ -42,6 +42,7 @@ class ExplanationKind(enum.StrEnum):
     STOPPED = "stopped"  # the task was stopped on request
     # the tasks are running but unreachable from other tasks; the explanation lists no slots
     NETWORK = "network"
+    REFUSED = "refused"  # the egress rules refused a connection, which may be harmless
     CERTIFICATE = "certificate"  # the TLS certificate for an ingress site is overdue
     # The job is in its desired state, but only because its newest version failed and was rolled
     # back. The explanation lists no slots.

@@ -20,6 +20,7 @@ ALLOW_WORDS = (
     "gpus",
     "host_namespaces",  # the host's PID, IPC, UTS, cgroup or user namespace
     "host_network",
+    "metadata",  # the cloud's metadata service and other link-local addresses
     # joining a named network or another container's network (the latter also requires host_network)
     "network",
     "network_volumes",  # mounts of NFS, CIFS and Ceph file systems
@@ -188,6 +189,7 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
         "host_namespaces": "host"
         in (docker.pid, docker.ipc, docker.uts, docker.cgroup, docker.userns_mode),
         "host_network": may_share_host_network(mode),
+        "metadata": docker.metadata,
         "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
         "network_volumes": any(mount.is_network for mount in mounts),
         "privileged": docker.privileged

@@ -5,11 +5,14 @@ tests/network runs the same contract tests against the fake and the real impleme
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
+from cube.model.ids import TaskId
 from cube.model.network.addressing import Firewall, Mesh
-from cube.network.core.values import NodeNetwork
+from cube.model.network.egress import Refused
+from cube.network.core.values import AgentPort, NodeNetwork
 
 
 class Network(Protocol):
@@ -38,6 +41,28 @@ class Network(Protocol):
 
     def on_external_change(self, call: Callable[[], None]) -> None:
         """Register a callback that runs on the event loop when other programs change the network."""
+        ...
+
+
+class Egress(Protocol):
+    """The egress rules for containers on the engine's bridges. Methods may raise Unavailable."""
+
+    def mac_address(self, task_id: TaskId) -> str:
+        """Return the MAC address by which the rules recognise the task's container."""
+        ...
+
+    async def apply(self, agents: Collection[AgentPort], metadata_users: Iterable[TaskId]) -> None:
+        """Replace the rules. They outlive this process."""
+        ...
+
+    async def is_applied(self) -> bool: ...
+
+    def watch(self, call: Callable[[], None]) -> AbstractContextManager[object]:
+        """Return a context in which `call` runs whenever the rules may have been removed."""
+        ...
+
+    async def refusals(self, number: int, tasks: Iterable[TaskId]) -> set[tuple[TaskId, Refused]]:
+        """Return the tasks' recent refusals, also in the network of the node with this number."""
         ...
 
 

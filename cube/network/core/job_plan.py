@@ -309,8 +309,9 @@ class _JobPartBuilder:
             is_running = task.state in (TaskState.RUNNING, TaskState.STOPPING)
             (self._process_ports if is_running else self._awaited_ports).extend(open_)
             return
-        self._local_tasks.append(TaskAddress(address, networks, task.id))
         group = self._state.group_of(task)
+        may_use_metadata = group is not None and group.docker.metadata
+        self._local_tasks.append(TaskAddress(address, networks, task.id, may_use_metadata))
         if group is None or not task.ports:
             return
         public = public_host_ports(self._own_openings(task), wanted)

@@ -7,6 +7,7 @@ file apply to all of a group's tasks at once. For public ports, see cube.model.n
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -15,12 +16,22 @@ import immutables
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.derived import are_same
 from cube.model.ids import JobId, NodeId
+from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import gateway
 from cube.model.network.ingress import INGRESS_JOB
+from cube.model.parsing.addresses import is_loopback, split_address
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
 from cube.network.core.port_ranges import split
-from cube.network.core.values import DownHost, HostPort, NodeNetwork, Peer, PortRange, PublishedPort
+from cube.network.core.values import (
+    AgentPort,
+    DownHost,
+    HostPort,
+    NodeNetwork,
+    Peer,
+    PortRange,
+    PublishedPort,
+)
 
 _ABSENT_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
 _NO_SUSPECTS: frozenset[NodeId] = frozenset()
@@ -59,6 +70,7 @@ class Planner:
         # the ingress networks of all groups with sites
         self._ingress_networks: tuple[str, ...] = ()
         self._jobs: object = None
+        self._agent_ports: tuple[object, tuple[AgentPort, ...]] = (None, ())  # with their nodes
         self._parts: dict[JobId, tuple[tuple[object, ...], JobPart]] = {}
         self._last: NodeNetwork | None = None
         # the inputs and the result of _port_ranges(), which looks at every port
@@ -96,6 +108,8 @@ class Planner:
             self._ingress_networks = (
                 self._ingress_networks if networks == self._ingress_networks else networks
             )
+        if state.nodes is not self._agent_ports[0]:
+            self._agent_ports = (state.nodes, agent_ports(state, me.id))
         parts = self._parts_of(state, changed_nodes)
         clients = {}
         for part in parts:
@@ -111,6 +125,7 @@ class Planner:
             address=me.facts.advertise,
             ready_since_ms=me.status_at_ms if me.status is NodeStatus.READY else 0,
             peers=peers_of(state.nodes.values(), me),
+            agent_ports=self._agent_ports[1],
             down_hosts=_down_hosts(state, me),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
@@ -219,6 +234,23 @@ def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
     """Return the addresses of the nodes that can reach tasks only through host ports."""
     members = [node for node in nodes if node.status is not NodeStatus.LEFT]
     return tuple(sorted({node.facts.advertise for node in members if not _is_member(node)}))
+
+
+def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
+    """Return the Raft and gossip ports of all nodes that a container could reach, sorted."""
+    me, found = state.nodes.get(node_id), set()
+    for node in state.nodes.values():
+        facts = node.facts
+        is_here = me is not None and facts.advertise == me.facts.advertise
+        for protocol, at in (
+            (Protocol.TCP, facts.raft_address),
+            (Protocol.UDP, facts.gossip_address),
+        ):
+            with contextlib.suppress(ValueError):
+                address, port = split_address(at)
+                if not is_loopback(address):
+                    found.add(AgentPort(address, protocol, port, is_here))
+    return tuple(sorted(found))
 
 
 def _down_hosts(state: ClusterState, me: Node) -> tuple[DownHost, ...]:

@@ -7,6 +7,8 @@ rule or program.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId
@@ -43,6 +45,15 @@ class DownHost(msgspec.Struct, frozen=True):
     address: str
     agent_port: int
     ports: frozenset[int] = frozenset()
+
+
+class AgentPort(NamedTuple):
+    """A node's Raft or gossip port. If `is_here`, it is closed on all addresses of this host."""
+
+    address: str
+    protocol: Protocol
+    port: int
+    is_here: bool = False
 
 
 class Endpoint(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -158,6 +169,7 @@ class TaskAddress(msgspec.Struct, frozen=True):
     address: str
     networks: tuple[str, ...]
     task_id: TaskId
+    may_use_metadata: bool = False
 
 
 class DnsClient(msgspec.Struct, frozen=True):
@@ -189,6 +201,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     ready_since_ms: int = 0  # 0 while this node is not ready
     peers: tuple[Peer, ...] = ()
     down_hosts: tuple[DownHost, ...] = ()
+    agent_ports: tuple[AgentPort, ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     port_ranges: tuple[PortRange, ...] = ()  # these never overlap each other or `published`

@@ -30,7 +30,10 @@ image = "nginx"
 ports.http.target = 80
 depends_on = ["stock/api"]
 depends_on_started = ["stock/api"]
-docker = { new_privileges = true, post_start = [{ command = ["a"] }], pre_stop = [{ command = ["b"] }] }
+docker.new_privileges = true
+docker.metadata = true
+docker.post_start = [{ command = ["a"] }]
+docker.pre_stop = [{ command = ["b"] }]
 networks = ["a"]
 network_aliases = ["a:b"]
 links = ["c:d"]

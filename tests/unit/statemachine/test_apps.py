@@ -51,7 +51,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
-        device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop""",
+        device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop metadata""",
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
         tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes""",
     ),

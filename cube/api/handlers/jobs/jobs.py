@@ -27,6 +27,7 @@ from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
+from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
 from cube.compose.assemble import DOTENV
@@ -415,13 +416,17 @@ async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
 async def explain_job(call: Call) -> Reply[WhyView]:
     """Explain why a job's tasks are not running as specified, and suggest fixes."""
     job = find_job(call.state, call.path("job"))
+    status = (await call.slots_of(job)).status.value
+    if query.flag(call.query, "only_refusals"):  # another node is collecting them
+        own = tuple(await refusals_here(call, job))
+        return call.json(WhyView(job.name, status, own, call.state.index))
     async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.why(call.state, job.name)
         found = await asyncio.to_thread(with_hidden_obstacles, call, job.name, found)
     if not call.api.cluster.log_status().quorum:
         found = without_promises(found)
     explanations = tuple(render.explanation_view(explanation) for explanation in found)
-    status = (await call.slots_of(job)).status.value
+    explanations += tuple(await refusals(call, job))
     return call.json(
         WhyView(job.name, status, explanations, call.state.index, render.scaling_views(job))
     )

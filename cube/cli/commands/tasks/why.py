@@ -46,7 +46,7 @@ def why(settings: Settings, name: str | None) -> None:
     problems = client.attention(job)
     is_amiss = any(one.code != FindingCode.ROLLOUT_FAILED for one in problems.items)
     has_no_problems = not is_amiss and all(
-        item.kind == ExplanationKind.ROLLED_BACK for item in explanations
+        item.kind in (ExplanationKind.ROLLED_BACK, ExplanationKind.REFUSED) for item in explanations
     )
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))

@@ -65,6 +65,15 @@ class TaskIdentities:
         self._install(redirect_queries, "dns_redirection_missing", container_id, pid, address)
         self._install(install_filter, "interface_filter_missing", container_id, pid, address)
 
+    def pin(self, container_id: str, pid: int, mac_address: str) -> None:
+        """Keep a container on the default bridge from escaping the egress rules with a forged MAC.
+
+        Like confine(), this method does not raise on failure.
+        """
+        self._install(
+            install_mac_filter, "interface_filter_missing", container_id, pid, mac_address
+        )
+
     def _install(
         self,
         install: Callable[[str, str], None],
@@ -126,12 +135,19 @@ def install_filter(namespace: str, address: str) -> None:
 
     Raise Unavailable on failure.
     """
+    _filter_frames(namespace, f"ip saddr {address} accept; arp saddr ip {address} accept")
+
+
+def install_mac_filter(namespace: str, mac_address: str) -> None:
+    _filter_frames(namespace, f"ether saddr {mac_address} accept")
+
+
+def _filter_frames(namespace: str, accepted: str) -> None:
     rules = f"""table netdev cube
 delete table netdev cube
 table netdev cube {{
   chain source {{ type filter hook egress device {INTERFACE} priority 0; policy drop;
-    ip saddr {address} accept
-    arp saddr ip {address} accept
+    {accepted}
   }}
 }}
 """

@@ -18,7 +18,17 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
 from cube.model.network.addressing import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
-from cube.network.adapters.linux import host, ip_output, links, resets, rules, tunnel, udp_flows, wg
+from cube.network.adapters.linux import (
+    egress,
+    host,
+    ip_output,
+    links,
+    resets,
+    rules,
+    tunnel,
+    udp_flows,
+    wg,
+)
 from cube.network.adapters.linux.identity import TaskIdentities
 from cube.network.adapters.linux.names import Names
 from cube.network.adapters.linux.tools import OWN_PIDS, PACKAGES, TimedOut, attempt, find, run
@@ -373,7 +383,8 @@ def _resolved(wanted: NodeNetwork) -> NodeNetwork:
     addresses = {host.ip_of(name) for name in wanted.outside_nodes}
     outside = tuple(sorted(address for address in addresses if address and ":" not in address))
     peers = tuple(map(_resolve_peer, wanted.peers))
-    return msgspec.structs.replace(wanted, peers=peers, outside_nodes=outside)
+    agents = egress.resolved(wanted.agent_ports)
+    return msgspec.structs.replace(wanted, peers=peers, outside_nodes=outside, agent_ports=agents)
 
 
 def _resolve_peer(peer: Peer) -> Peer:

@@ -15,6 +15,7 @@ from cube.model.network.addressing import (
     services_network,
     tasks_network,
 )
+from cube.network.adapters.linux import egress
 from cube.network.adapters.linux.dns_fallback import IS_RESOLVER, NAMES_PORT, fallback_table
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
 from cube.network.adapters.linux.names import ACCEPTED, DOOMED, NODE_MASK, Names
@@ -104,6 +105,7 @@ def table(
         _dns(wanted, names),
         _resolver_impostors(wanted, names),
         _to_node(wanted, names, inside),
+        egress.chains(f"iifname {names.gateway}"),
         _input(wanted, names, port, all_interfaces, tunnels),
         _forward(wanted, names, all_interfaces),
         _engine_bridges(all_interfaces, lan_bridges),
@@ -112,7 +114,11 @@ def table(
         _gateway_impostors(wanted),
         _port_impostors(wanted),
     )
-    sets = tuple(filled(wanted, names, port, processes_at, macs))
+    metadata_users = [macs[task.address] for task in wanted.local_tasks if task.may_use_metadata]
+    sets = (
+        *filled(wanted, names, port, processes_at, macs),
+        *egress.sets(wanted.agent_ports, metadata_users),
+    )
     return Table(names.gateway, sets, "".join(chains), fallback_table(wanted, names))
 
 
@@ -354,10 +360,6 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     iifname {{ {names.tunnel}, {names.inbound} }} goto refuse
     iifname {names.gateway} ip saddr @internal ip daddr != {gate} goto refuse
     iifname {names.gateway} ip saddr @internal meta l4proto != icmp goto refuse
-  }}
-  chain refuse {{
-    meta l4proto tcp reject with tcp reset
-    reject
   }}
 """
 

@@ -19,7 +19,7 @@ from cube.drivers.docker.engine.settings import DockerSettings, default_pids
 from cube.drivers.docker.health import listed_health
 from cube.drivers.docker.labels import NodeLabels, network_names, observe, time_ns
 from cube.drivers.docker.networks import routes, subnets
-from cube.drivers.docker.request import check_allowed, container_config
+from cube.drivers.docker.request import check_allowed, container_config, with_mac_address
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, MountType, Protocol
@@ -307,6 +307,18 @@ def test_two_host_ports_can_map_to_the_same_container_port() -> None:
     assert "PortBindings" not in on_host["HostConfig"]
 
 
+@pytest.mark.parametrize(
+    ("mode", "network"), [("", "bridge"), ("default", "bridge"), ("own", "own")]
+)
+def test_mac_address_goes_where_the_api_version_expects_it(mode: str, network: str) -> None:
+    config, mac = config_of(docker=DockerOptions(network_mode=mode)), "06:c0:be:00:00:01"
+    assert with_mac_address(config, "", "1.44") == config
+    assert with_mac_address(config, mac, "1.41") == config | {"MacAddress": mac}
+    new = with_mac_address(config, mac, "1.44")
+    assert new["HostConfig"]["NetworkMode"] == network
+    assert new["NetworkingConfig"] == {"EndpointsConfig": {network: {"MacAddress": mac}}}
+
+
 def test_error_lists_all_missing_permissions_and_the_container_can_start_once_they_are_granted() -> (
     None
 ):
@@ -322,6 +334,7 @@ def test_error_lists_all_missing_permissions_and_the_container_can_start_once_th
             cap_add=("X", "CHOWN"),
             devices=("/dev/x",),
             gpus="all",
+            metadata=True,
             security_opt=("label=x",),
             pid="host",
             sysctls={"net.core.somaxconn": "1024", "net.ipv4.ip_forward": "1"},
