@@ -19,6 +19,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentAction, deployment_id, parse_deployment_id
 from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import Desired, Health, TaskState
+from cube.model.network import exposure
 from cube.model.task import Task
 from cube.model.views.answers import Page
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView
@@ -130,6 +131,7 @@ def deployment_view(
     due_ms = None
     if is_newest and not awaits:
         due_ms = deadline_ms(job, progress_ms(state, job, tasks))
+    message = ": ".join(reworded(part) for part in (deployment.cause, deployment.message) if part)
     return DeploymentView(
         id=deployment_id(job.name, deployment.version),
         job=job.name,
@@ -138,14 +140,21 @@ def deployment_view(
         status=deployment.status.value,
         groups=groups,
         deadline_at=rfc3339(due_ms),
-        message=": ".join(
-            reworded(part) for part in (deployment.cause, deployment.message) if part
-        ),
+        message="; ".join((message, *_reopened(state, job, deployment))),
         created_at=rfc3339(deployment.created_at_ms),
         replaces=deployment.replaces,
         rolls_back=deployment.rolls_back or None,
         awaits_promotion=awaits,
     )
+
+
+def _reopened(state: ClusterState, job: Job, failed: Deployment) -> list[str]:
+    """Describe what the automatic rollback of a deployment has made public again."""
+    if not any(other.rolls_back == failed.version for other in job.deployments):
+        return []
+    old, new = job.spec_of(failed.version), job.spec_of(failed.from_version)
+    found = exposure.notices(old, new, state.level) if old and new else []
+    return [f"the rollback changes {notice}" for notice in found]
 
 
 def _group_view(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cube.model import commands as c
-from cube.model.deployment import DeploymentStatus, DeploymentStep
+from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from tests.fakes.served import read, served
 from tests.support.builders import TERM, Machine, job_spec
 
@@ -92,6 +92,17 @@ async def test_deployment_can_be_paused_resumed_and_marked_as_failed() -> None:
         settle(api.world, 3, DeploymentStatus.SUCCESSFUL)
         found = await api.get("/v1/deployments/shop.v2")
         assert found["status"] == "rolled_back"
+
+
+async def test_failed_deployment_says_what_its_rollback_makes_public_again() -> None:
+    web: Json = {"count": 2, "ports": {"http": {"target": 80}}}
+    async with served() as api:
+        api.world.running(job_spec(web=web | {"ingress": "a.org"}))
+        settle(api.world, 1, DeploymentStatus.SUCCESSFUL)
+        api.world.submit(job_spec(web=web | update()))
+        api.world.do(c.SteerDeployment("shop", 2, DeploymentAction.FAIL))
+        found: Json = await api.get("/v1/deployments/shop.v2")
+        assert found["message"].endswith("makes port 80 public at https://a.org")
 
 
 async def test_rollback_and_restart_create_new_job_versions() -> None:

@@ -186,13 +186,14 @@ async def test_plan_deploy_and_rollback_first_say_what_becomes_public() -> None:
 
         async def warnings(path: str, body: Json, status: int = 200) -> Json:
             async with api.client.post(path, json=body) as response:
-                return (await read(response, status))["warnings"]
+                found: Json = await read(response, status)
+            return found["warnings"]
 
         await warnings("/v1/jobs", shop(), 201)
         assert (await warnings("/v1/jobs/plan", shop(publish=8080)))[0] == notice
         assert (await warnings("/v1/jobs", shop(publish=8080)))[0] == notice
         assert await warnings("/v1/jobs", shop()) == []
         async with api.client.get("/v1/jobs/shop/versions") as response:
-            versions = (await read(response, 200))["items"]
-        assert [version["exposes"] for version in versions] == [[], [notice], []]
+            versions: Json = await read(response, 200)
+        assert [version["exposes"] for version in versions["items"]] == [[], [notice], []]
         assert await warnings("/v1/jobs/shop/rollback", {"version": 2}) == [notice]
