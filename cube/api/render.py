@@ -13,12 +13,12 @@ import msgspec
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.jobfile.render import render as render_spec
+from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
-from cube.model.network import exposure
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting

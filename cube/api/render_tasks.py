@@ -13,11 +13,11 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.diagnostics.wording import reworded
+from cube.model.exposure import public_ports_of
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import task_address
-from cube.model.network.exposure import public_ports_of
 from cube.model.parsing.addresses import is_loopback
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.model.views.tasks import HistoryView, TaskPortView, TaskView

@@ -159,7 +159,7 @@ class PortSpec(msgspec.Struct, frozen=True):
     """A named port of a task.
 
     If `target` is 0, the task's port equals the host port. If `host` is 0, the scheduler chooses
-    the host port, which is public only with `any_host` (see cube.model.network.exposure). A non-zero
+    the host port, which is public only with `any_host` (see cube.model.exposure). A non-zero
     `publish` is a port that is opened on every node and routed to healthy tasks on any node.
     `address` is the only address to bind the host port to, or empty for the node's advertise
     address. A `count` above 1 makes each number the first of a range, which belongs to one job in

@@ -14,10 +14,10 @@ from collections.abc import Iterable
 import immutables
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
+from cube.model.exposure import openings
 from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.exposure import openings
 from cube.model.parsing.addresses import is_loopback
 from cube.model.task import Task
 

@@ -15,10 +15,10 @@ import msgspec
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import Job, Node
 from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
+from cube.model.exposure import loopback_ports
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
-from cube.model.network.exposure import loopback_ports
 from cube.model.reasons import DATA_REPLACED, StopReason, TaskReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task

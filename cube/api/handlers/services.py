@@ -14,10 +14,10 @@ from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.render_tasks import task_ip
 from cube.model.cluster import ClusterState, Job, in_mesh
+from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.network.addressing import service_address
-from cube.model.network.exposure import public_ports_of
 from cube.model.network.ingress import site_name, site_port, uses_image_port
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task, TaskPort

@@ -10,10 +10,10 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
+from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.exposure import public_ports_of
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.task import Task
 

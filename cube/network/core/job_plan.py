@@ -22,11 +22,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
-from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protocol
-from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.network.addressing import service_address
-from cube.model.network.exposure import (
+from cube.model.exposure import (
     Opening,
     Way,
     newest_group,
@@ -34,6 +30,10 @@ from cube.model.network.exposure import (
     public_host_ports,
     serving_port,
 )
+from cube.model.ids import NodeId
+from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protocol
+from cube.model.lifecycle import Desired, Health, TaskState
+from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback

@@ -2,7 +2,7 @@
 
 Backends are computed, not stored. A task is a backend if it is serving and should keep running.
 Tasks on a node that is down count as lost, so they are not backends. The names and networks in a job
-file apply to all of a group's tasks at once. For public ports, see cube.model.network.exposure.
+file apply to all of a group's tasks at once. For public ports, see cube.model.exposure.
 """
 
 from __future__ import annotations

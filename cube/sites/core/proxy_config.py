@@ -14,12 +14,12 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
+from cube.model.exposure import newest_group, openings, serving_port
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired
 from cube.model.middlewares import Middleware
 from cube.model.network.addressing import gateway, service_address, task_address
-from cube.model.network.exposure import newest_group, openings, serving_port
 from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
     CHALLENGES,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
+from cube.model.exposure import PRIVATE_PORTS_LEVEL
 from cube.model.levels import NAMES_SHOWN_MAX
-from cube.model.network.exposure import PRIVATE_PORTS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce

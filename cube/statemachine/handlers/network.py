@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
+from cube.model.exposure import Way, openings, with_any_ports
 from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
@@ -18,7 +19,6 @@ from cube.model.network.addressing import (
     TASK_NUMBER_MIN,
     first_service_number,
 )
-from cube.model.network.exposure import Way, openings, with_any_ports
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import ANY_PORTS, NameKind, owner_of

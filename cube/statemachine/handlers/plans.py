@@ -6,10 +6,10 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
+from cube.model.exposure import loopback_ports
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
-from cube.model.network.exposure import loopback_ports
 from cube.model.outcome import (
     REFUSED_MAX,
     Outcome,

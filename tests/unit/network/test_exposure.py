@@ -13,11 +13,11 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import BadConfig
+from cube.model.exposure import for_level, notices
 from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.levels import LEVEL, usable
 from cube.model.network.addressing import Mesh
-from cube.model.network.exposure import for_level, notices
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.scheduler.ports import warnings

@@ -14,12 +14,11 @@ from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.slots import count_everywhere
-from cube.model import commands
+from cube.model import commands, exposure
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentAction, deployment_id, parse_deployment_id
 from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.network import exposure
 from cube.model.task import Task
 from cube.model.views.answers import Page
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView

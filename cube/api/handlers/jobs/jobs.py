@@ -37,14 +37,13 @@ from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
-from cube.model import commands
+from cube.model import commands, exposure
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
 from cube.model.levels import CONFIDENTIAL_LEVEL
-from cube.model.network import exposure
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree

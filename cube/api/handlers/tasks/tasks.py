@@ -24,9 +24,9 @@ from cube.api.slots import Place, Unplaced, place_of
 from cube.model import commands
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation
+from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
-from cube.model.network.exposure import public_ports_of
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, TaskStopped
 from cube.model.parsing.signals import ACCEPTED, REAL_TIME_MAX, signal_name
