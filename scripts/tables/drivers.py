@@ -51,8 +51,7 @@ ACCOUNTS_TEXT = (
     "a user namespace, and a debugger started with `cube exec` cannot attach to it. Without "
     "Landlock, or if `[drivers.docker] allow` includes `host_network` or `host_namespaces`, "
     "the process driver takes no new tasks unless the Docker driver is `off`, `allow` "
-    "includes `root`, or the agent is `--insecure`. See "
-    "[Security](SECURITY.md#who-can-do-what)."
+    "includes `root`, or the agent is `--insecure`."
 )
 
 

@@ -215,7 +215,7 @@ async def test_program_that_guesses_query_ids_cannot_forge_a_loopback_servers_re
 async def test_program_can_pose_as_a_loopback_server_that_shares_its_port(
     server: AsyncNameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both sockets set SO_REUSEADDR. This is a known limitation, documented in docs/SECURITY.md."""
+    """Both sockets set SO_REUSEADDR. Cube trusts accounts on the host."""
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(name_server, "PORT", server.port)
     with (

@@ -131,6 +131,7 @@ def mac_of(lab: Lab, where: int | str, interface: str = "eth0") -> str:
 
 
 @pytest.mark.parametrize("source", ["clients", "bridge"])
+@pytest.mark.promise("P1")
 def test_external_client_cannot_reach_any_address_in_the_task_network(
     lab: Lab, source: str
 ) -> None:
@@ -155,6 +156,7 @@ def test_external_client_cannot_reach_any_address_in_the_task_network(
     assert lab.ask_udp(source, lab.address(1), 8080).startswith("2t2 ")
 
 
+@pytest.mark.promise("P2")
 def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "1t4") as udp:
         for address in TASK_TARGETS:
@@ -165,7 +167,7 @@ def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None
 
 
 def test_host_can_reach_every_task(lab: Lab) -> None:
-    """The host's access to every task is a known limitation, documented in docs/SECURITY.md."""
+    """Cube trusts accounts on the host."""
     for address in (*TASK_TARGETS, BLOG):
         assert lab.ask_udp(1, address).endswith(GATE1)
 
@@ -173,7 +175,7 @@ def test_host_can_reach_every_task(lab: Lab) -> None:
 def test_packet_socket_on_the_host_can_read_and_forge_the_traffic_of_tasks(lab: Lab) -> None:
     """A packet socket needs only NET_RAW, which `cap_add` can give a host-network container.
 
-    This is a known limitation, documented in docs/SECURITY.md.
+    Cube trusts jobs that have such a permission.
     """
     every_protocol = socket.htons(0x0003)
     with open_socket(lab, 1, socket.AF_PACKET, socket.SOCK_RAW, every_protocol) as raw:
@@ -236,6 +238,7 @@ def test_external_client_cannot_spoof_task_address_on_published_port(lab: Lab) -
 
 
 @pytest.mark.parametrize("source", ["1t4", "bridge", 1])
+@pytest.mark.promise("P1")
 def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
     forged = vxlan(1, 2, datagram(WEB, DB2))
     with nothing_arrives(lab), open_socket(lab, source) as udp:
@@ -389,6 +392,7 @@ def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
         lab.run(1, "iptables", "-P", "INPUT", "ACCEPT")
 
 
+@pytest.mark.promise("P2")
 def test_task_cannot_spoof_the_address_of_a_neighbouring_task(lab: Lab) -> None:
     own, gate = mac_of(lab, "1t4"), mac_of(lab, 1, lab.names(1).gateway)
     arp = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1) + bytes.fromhex(own.replace(":", ""))
@@ -583,6 +587,7 @@ def test_flow_opened_before_a_port_is_published_does_not_receive_its_clients(lab
 
 
 @pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])
+@pytest.mark.promise("P6")
 def test_removed_node_cannot_reach_tasks_even_if_it_keeps_running(
     lab: Lab, other_peer: str
 ) -> None:

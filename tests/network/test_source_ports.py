@@ -175,7 +175,7 @@ def test_flow_opened_before_a_process_task_starts_does_not_receive_its_clients(l
 def test_host_account_can_pose_as_a_udp_process_task_that_shares_its_port(
     lab: Lab, is_wildcard: bool
 ) -> None:
-    """Both listeners set SO_REUSEADDR. This is a known limitation, documented in docs/SECURITY.md."""
+    """Both listeners set SO_REUSEADDR. Cube trusts accounts on the host."""
     with (
         lab.listening(1, "process", "" if is_wildcard else lab.address(1), PROCESS_PORT),
         open_socket(lab, 1) as impostor,

@@ -1,4 +1,4 @@
-"""The registry of attacks, shared by the tests, scripts/campaigns/attack and SECURITY.md."""
+"""The registry of attacks, shared by the tests and scripts/campaigns/attack."""
 
 from __future__ import annotations
 
