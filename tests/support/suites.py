@@ -121,6 +121,9 @@ FEATURES = {
     "tokens and roles": (
         "tests/e2e/trust/test_trust.py::test_secure_cluster_authenticates_users_and_enforces_roles"
     ),
+    "the security promises": (
+        "tests/faults/test_sites.py::test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added"
+    ),
     "key rotation": (
         "tests/e2e/trust/test_stolen_node.py::test_all_keys_are_replaced_when_compromised_node_is_removed"
     ),
