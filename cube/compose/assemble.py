@@ -301,6 +301,7 @@ class Assembly:
             data = self._file(path, at, required=required)
             if data is None:
                 continue
+            self._reading.dotenvs.add(data)
             found = read_dotenv(
                 named(path), data, outer, self._errors, earlier=own, note=self._reading.note
             )

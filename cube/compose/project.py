@@ -41,6 +41,7 @@ MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount
 PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
+_DOTENV_NAME = re.compile(r"[.]env([.][^/]*)?$")  # .env, .env.production or app.env
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
 
 
@@ -132,12 +133,8 @@ def parse_project(
         if group.ingress != spec.groups[name].ingress
     }
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
-    dotenvs = {inputs.files.get(DOTENV), *reading.env_files}  # a service may also mount these
     to_store = tuple(
-        msgspec.structs.replace(value, is_confidential=True)
-        if ref.kind is StoredKind.CONFIG and value.data and value.data in dotenvs
-        else value
-        for ref, value in sorted(reading.to_store.items())
+        _classified(reading, reading.to_store[ref]) for ref in sorted(reading.to_store)
     )
     return Composed(
         spec,
@@ -151,6 +148,16 @@ def parse_project(
         project,
         assumed | reading.assumed,
     )
+
+
+def _classified(reading: Reading, value: ValueToStore) -> ValueToStore:
+    """Mark a config as confidential if it is a file of variables, for Compose or for a service."""
+    if value.ref.kind is not StoredKind.CONFIG or not value.data:
+        return value
+    is_read = value.data in reading.dotenvs or value.data == reading.inputs.files.get(DOTENV)
+    if is_read or (value.is_file and _DOTENV_NAME.search(value.origin)):
+        return msgspec.structs.replace(value, is_confidential=True)
+    return value
 
 
 def _with_confidential(reading: Reading, spec: JobSpec) -> JobSpec:

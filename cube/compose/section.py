@@ -79,7 +79,7 @@ class Reading:
         # maps each volume name to the name that older releases used
         self.former_volumes: dict[str, str] = {}
         self.filled: dict[str, dict[str, str]] = {}  # see Interpolation.filled
-        self.env_files: set[bytes] = set()  # the contents of each env_file
+        self.dotenvs: set[bytes] = set()  # the contents of each file of variables or labels
         self.external_volumes: set[str] = set()
         self.external_values: set[StoredRef] = set()
         # maps each path in the job to its path in the compose file

@@ -128,7 +128,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
         data = reading.file(file, path, required=required)
         if data is None:
             continue
-        reading.env_files.add(data)
+        reading.dotenvs.add(data)
         found = read_dotenv(
             file,
             data,
@@ -271,6 +271,7 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
         path = section.at("label_file")
         data = section.reading.file(file, path)
         if data is not None:
+            section.reading.dotenvs.add(data)
             # As in Docker Compose, a label file sees other labels, but not the environment.
             found = read_dotenv(
                 file, data, labels, section.reading.errors, note=section.reading.note

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from cube.model.cluster import ClusterState, Job
 from cube.model.security.apps import App, NameKind
 from cube.model.security.trust import TokenRecord, TokenRole
-from cube.model.storage.stored_values import StoredKind, is_reserved, refs_of
+from cube.model.storage.stored_values import NOTIFY, StoredKind, is_reserved, refs_of
 from cube.model.task import Task
 
 
@@ -73,7 +73,7 @@ def controlled_jobs(state: ClusterState, token: TokenRecord) -> list[Job]:
 
 
 def readable_secrets(state: ClusterState, token: TokenRecord) -> list[str]:
-    """Return the secrets that the token could read by mounting them in a task."""
+    """Return the secrets that the token could read, except the URLs of notification targets."""
     if token.role in (TokenRole.METRICS, TokenRole.VIEWER):
         return []
     names = sorted(one.name for one in state.stored.values() if one.kind is StoredKind.SECRET)
@@ -81,7 +81,9 @@ def readable_secrets(state: ClusterState, token: TokenRecord) -> list[str]:
         # Tasks keep a secret after its grant has been revoked.
         app, used = state.apps.get(token.app, App()), _secrets_of(controlled_jobs(state, token))
         return [name for name in names if name in used or app.may_use(NameKind.SECRET.of(name))]
-    return [name for name in names if token.role is TokenRole.OPERATOR or not is_reserved(name)]
+    if token.role is TokenRole.OPERATOR:
+        return [name for name in names if not name.startswith(NOTIFY)]
+    return [name for name in names if not is_reserved(name)]
 
 
 def _secrets_of(jobs: Iterable[Job]) -> set[str]:

@@ -71,10 +71,10 @@ def test_metadata_is_refused_from_the_first_packet_unless_allowed(tmp_path: Path
         for one in (web, bridged, role):
             for host in (1, 2):
                 one.dial(cluster.network.address(host), 7700).close()
-        with pytest.raises(ConnectionRefusedError):
-            role.dial(cluster.network.address(1), 7701)
-        with pytest.raises(ConnectionRefusedError):
-            bridged.dial(cluster.network.address(2), 7701)
+        for port in (7701, 7702):
+            for one, host in ((role, 1), (bridged, 2)):
+                with pytest.raises(ConnectionRefusedError):
+                    one.dial(cluster.network.address(host), port)
 
         def is_explained() -> bool:
             lines = cluster.cube("why", "shop").splitlines()

@@ -117,6 +117,7 @@ async def remove_token(call: Call) -> Reply[TokenRemoved]:
     tasks = [task for by, task in token_traces.one_offs_by_token(state) if by == id_]
     join_tokens = (one for one in state.trust.join_tokens if not one.is_expired(now_ms))
     absent = (NodeStatus.SUSPECT, NodeStatus.DOWN)
+    is_operator = token.role is TokenRole.OPERATOR
     view = TokenRemoved(
         id=id_,
         changed=proposed.outcome.changed,
@@ -132,6 +133,11 @@ async def remove_token(call: Call) -> Reply[TokenRemoved]:
             sorted(one.id for one in _valid_tokens(call).values() if one.made_by == actor)
         ),
         join_tokens=tuple(one.id for one in join_tokens if one.made_by == actor),
+        is_operator=is_operator,
+        targets=tuple(sorted(state.notifications.targets)) if is_operator else (),
+        granted_apps=tuple(
+            sorted(name for name, app in state.apps.items() if is_operator and app.granted)
+        ),
         absent_nodes=tuple(
             sorted(one.name for one in state.nodes.values() if one.status in absent)
         ),

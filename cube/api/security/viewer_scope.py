@@ -139,7 +139,8 @@ class _Masks:
     def _middleware(self, path: _Path, step: Middleware) -> Middleware:
         return replace(
             step,
-            redirect_to=step.redirect_to and self._mask(path, step.redirect_to),
+            redirect_from=step.redirect_from and self._mask((*path, "from"), step.redirect_from),
+            redirect_to=step.redirect_to and self._mask((*path, "to"), step.redirect_to),
             request_headers=self._values((*path, "request"), step.request_headers),
             response_headers=self._values((*path, "response"), step.response_headers),
         )

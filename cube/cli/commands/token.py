@@ -112,13 +112,24 @@ def _aftermath(removed: TokenRemoved) -> Iterator[str]:
         ("it created tokens that stay valid; see cube token rm: {}", removed.tokens),
         ("it created join tokens; see cube cluster join-token rm: {}", removed.join_tokens),
     )
-    if leaked := _lines(
+    leaked = _lines(
         ("  review the versions that it deployed (cube job versions JOB): {}", versions),
         ("  end the tasks that outlast a deploy (cube task signal ID KILL): {}", tasks),
         ("  review what it stored: {}", removed.written),
         ("  replace the secrets that it could read (cube secret set NAME): {}", removed.secrets),
         ("  replace the passwords in these jobs' variables, and restart them: {}", removed.jobs),
-    ):
+        (
+            "  review the notification targets, and replace their URLs (cube notify ls): {}",
+            removed.targets,
+        ),
+        ("  review the grants of these applications (cube app ls): {}", removed.granted_apps),
+    )
+    if removed.is_operator:
+        leaked += (
+            "  review its other changes, such as settings and nodes: cube events --topic audit",
+            "  replace the keys that an operator can obtain: cube cluster rotate-ca --revoke-tokens",
+        )
+    if leaked:
         yield "if the token has leaked:"
         yield from leaked
 

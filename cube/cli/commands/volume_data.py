@@ -256,7 +256,8 @@ def volume_history(settings: Settings, name: str) -> None:
         for backup in history.backups:
             out(backup.snapshot)
     elif settings.output != "json":
-        _print_history(history, name)
+        is_operator = settings.client.status().caller.role == "operator"
+        _print_history(history, name, may_restore=is_operator)
         running = (
             settings.client.volume_operation(one.id) for one in history.operations if one.is_active
         )
@@ -267,7 +268,7 @@ def volume_history(settings: Settings, name: str) -> None:
         raise CommandError(FAILED, what, failure.why, failure.hint)
 
 
-def _print_history(history: VolumeHistory, reference: str) -> None:
+def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool) -> None:
     if history.backups:
         rows = [
             [
@@ -303,7 +304,8 @@ def _print_history(history: VolumeHistory, reference: str) -> None:
         if copy.replaced_by == "failover":
             note(f"to open the writes that were abandoned: {copy.open_command}")
     if history.backups:
-        note(f"next: cube volume restore {reference} --at BACKUP")
+        lead = "next" if may_restore else "an operator can run"
+        note(f"{lead}: cube volume restore {reference} --at BACKUP")
     elif history.repository_failure is None:
         note(f"next: cube volume backup {reference}")
 

@@ -7,6 +7,7 @@ configuration, which could run programs or move the work tree.
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import stat
 import subprocess
@@ -16,6 +17,7 @@ from pathlib import Path
 
 GIT_TIMEOUT_S = 30
 _GIT_FILE_BYTES_MAX = 4_096
+_RENAME_S_MAX = 60  # from Git's last write to an index until it renames the file
 
 
 class TrackedFiles:
@@ -27,7 +29,7 @@ class TrackedFiles:
     def __init__(self, directory: Path) -> None:
         self._blobs: dict[Path, str] = {}
         self._directories: set[Path] = set()
-        self._created_ns = 0
+        self._edits_since_ns = math.inf
         roots = (path for path in (directory, *directory.parents) if os.path.lexists(path / ".git"))
         root = next(roots, None)
         if root is None or Path(os.path.realpath(Path.home())).is_relative_to(root):
@@ -35,8 +37,10 @@ class TrackedFiles:
         git = root / ".git"
         try:
             parts = list(git.iterdir()) if stat.S_ISDIR(git.lstat().st_mode) else [git]
-            self._created_ns = min(part.lstat().st_ctime_ns for part in parts)
-            self._blobs = {root / name: blob for name, blob in _entries(_index(git))}
+            index = _index(git)
+            if _was_written_here(index):
+                self._edits_since_ns = min(part.lstat().st_ctime_ns for part in parts)
+            self._blobs = {root / name: blob for name, blob in _entries(index)}
         except (OSError, ValueError, subprocess.SubprocessError):
             return
         parents = {parent for name in self._blobs for parent in name.relative_to(root).parents}
@@ -49,8 +53,8 @@ class TrackedFiles:
     def has(self, path: Path) -> bool:
         """Return True if the path is a tracked file or link.
 
-        An archive can bring an index that lists the files around it. A file that is older than the
-        repository therefore counts only if the index knows its contents.
+        An archive can bring an index that lists the files around it. The index must therefore know
+        the file's contents, unless Git wrote it here and the file is newer than the repository.
         """
         if path not in self._blobs:
             return False
@@ -59,7 +63,7 @@ class TrackedFiles:
             if stat.S_ISLNK(info.st_mode):
                 return True
             return stat.S_ISREG(info.st_mode) and (
-                info.st_ctime_ns > self._created_ns or _blob_id(path) == self._blobs[path]
+                info.st_ctime_ns > self._edits_since_ns or _blob_id(path) == self._blobs[path]
             )
         except OSError:
             return False
@@ -74,6 +78,12 @@ def _index(git: Path) -> Path:
     if not (git / "index").is_file():
         raise FileNotFoundError(git / "index")
     return git / "index"
+
+
+def _was_written_here(path: Path) -> bool:
+    """Return False if the file was unpacked or copied together with its modification time."""
+    info = path.stat()
+    return abs(info.st_ctime - info.st_mtime) < _RENAME_S_MAX
 
 
 def _entries(index: Path) -> Iterator[tuple[str, str]]:

@@ -56,6 +56,9 @@ class TokenRemoved(msgspec.Struct, frozen=True, kw_only=True):
     jobs: tuple[str, ...] = ()  # the jobs whose variables and data it could read
     tokens: tuple[str, ...] = ()  # the API tokens that it created, which stay valid
     join_tokens: tuple[str, ...] = ()  # likewise
+    is_operator: bool = False  # it could obtain the cluster's keys, and change the next two
+    targets: tuple[str, ...] = ()  # the notification targets
+    granted_apps: tuple[str, ...] = ()  # the applications with grants
     absent_nodes: tuple[str, ...] = ()  # nodes that learn of the removal only when they return
 
 

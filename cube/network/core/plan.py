@@ -244,6 +244,7 @@ def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
         is_here = me is not None and facts.advertise == me.facts.advertise
         for protocol, at in (
             (Protocol.TCP, facts.raft_address),
+            (Protocol.TCP, facts.gossip_address),
             (Protocol.UDP, facts.gossip_address),
         ):
             with contextlib.suppress(ValueError):

@@ -186,6 +186,16 @@ def test_unpacked_index_does_not_cover_the_files_that_were_there_before(repo: Pa
         read(downloads, SHARED)
 
 
+def test_unpacked_index_does_not_cover_a_file_that_is_written_later(repo: Path) -> None:
+    read(repo, SHARED)
+    git(repo, "add", ".")
+    os.utime(repo / ".git/index", (1e9, 1e9))  # as tar and unzip restore the time
+    read(repo, SHARED)
+    (repo / "shared/app/a.env").write_text("A=private\n")
+    with refused():
+        read(repo, SHARED)
+
+
 @pytest.mark.parametrize("name", [".git/config", "../outside"])
 def test_forged_name_in_the_index_is_ignored(repo: Path, name: str) -> None:
     stand_in = name.replace(".", "-")

@@ -24,6 +24,7 @@ from cube.api.call import Route
 from cube.api.routes import ROUTES
 from cube.api.security import viewer_scope
 from cube.api.security.viewer_scope import ViewerStates, hidden_spec
+from cube.cli.files.job_files import JobFiles, read_job
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model import commands as c
@@ -54,7 +55,8 @@ pytestmark = pytest.mark.promise("P4")
 CONFIDENTIAL = """
     JobSpec.meta JobSpec.confidential VolumeOptions.before GroupSpec.command GroupSpec.entrypoint
     GroupSpec.env CheckSpec.path CheckSpec.command Hook.command Hook.env DockerOptions.labels
-    Middleware.redirect_to Middleware.request_headers Middleware.response_headers
+    Middleware.redirect_from Middleware.redirect_to Middleware.request_headers
+    Middleware.response_headers
 """.split()  # noqa: SIM905
 # Names, addresses and settings. A password in a mount's options must be in `options_secret`.
 PUBLIC = {
@@ -74,7 +76,7 @@ PUBLIC = {
     "Placement": "spread_over",
     "Constraint": "attribute value",
     "Affinity": "attribute value",
-    "Middleware": "sites redirect_from strip_prefixes",
+    "Middleware": "sites strip_prefixes",
 }
 MARKER = re.compile(r"MARK-[\w.]+")
 APP_VIEWER = "000000aa"
@@ -459,6 +461,30 @@ async def test_viewer_reads_a_compose_job_but_no_config_that_holds_a_variable(
             code, text = await run(f"config show {name}")
             assert (code, "which viewers cannot read" in text) == (6, True), text
             assert (await run(f"config show {name}", "deployer"))[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "use", "is_confidential"),
+    [
+        ("sub/.env", "\ninclude: [sub/compose.yaml]", True),
+        ("sub/values", "\ninclude: [{path: sub/compose.yaml, env_file: sub/values}]", True),
+        ("sub/values", "label_file: sub/values", True),
+        ("sub/.env.production", "", True),  # only the application reads it
+        ("sub/app.env", "", True),
+        ("sub/environment.conf", "", False),
+    ],
+)
+def test_mounted_file_is_confidential_if_it_holds_variables(
+    tmp_path: Path, name: str, use: str, is_confidential: bool
+) -> None:
+    (tmp_path / "sub").mkdir()
+    (tmp_path / "sub/compose.yaml").write_text("services: {db: {image: db}}")
+    (tmp_path / name).write_text("PASSWORD=MARK\n")
+    (tmp_path / name).chmod(0o644)
+    web = f"services:\n  web:\n    image: web\n    volumes: ['./{name}:/a:ro']\n    {use}\n"
+    (tmp_path / "compose.yaml").write_text(web)
+    [config] = read_job(JobFiles((str(tmp_path / "compose.yaml"),))).to_store
+    assert config.is_confidential is is_confidential
 
 
 async def test_plan_tells_a_viewer_what_it_has_not_compared(tmp_path: Path) -> None:

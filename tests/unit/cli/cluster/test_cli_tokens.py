@@ -191,6 +191,19 @@ async def test_removal_lists_the_tokens_that_the_token_created(api: Served) -> N
     assert removed["jobs"] == ["bank", "shop"]
 
 
+@pytest.mark.promise("P6")
+async def test_removal_of_an_operators_token_names_what_may_still_serve_a_thief(
+    api: Served,
+) -> None:
+    await run_as(api, OPERATOR, "notify add thief json://192.0.2.1/x")
+    api.world.do(ChangeApp("shop", AppAction.GRANT, ("allow=bind",)))
+    said = (await run_as(api, OPERATOR, f"token rm --yes {OPERATOR}")).err
+    assert "review the notification targets, and replace their URLs (cube notify ls): thief" in said
+    assert "review the grants of these applications (cube app ls): shop" in said
+    assert "cube cluster rotate-ca --revoke-tokens" in said
+    assert "notify/thief" not in said
+
+
 async def test_list_shows_the_last_use_which_is_reported_once_in_ten_minutes(api: Served) -> None:
     reported: list[str] = []
     api.shared.note_use = reported.append
@@ -233,8 +246,9 @@ async def test_app_token_backs_up_its_volume_and_sees_only_its_own_results(api: 
     )
     await api.get(f"/v1/volume-operations/{foreign}", 404, **bearer(SHOP))
     await api.get("/v1/volumes/bank_db/history", 404, **bearer(SHOP))
-    history = (await run_as(api, SHOP, "volume history shop_db")).out
-    assert ("a" * 8 in history, "b" * 8 in history) == (True, False)
+    history = await run_as(api, SHOP, "volume history shop_db")
+    assert ("a" * 8 in history.out, "b" * 8 in history.out) == (True, False)
+    assert "an operator can run: cube volume restore" in history.err
 
 
 @pytest.mark.promise("P3")
