@@ -118,22 +118,14 @@ def public_ports_of(state: ClusterState, task: Task) -> dict[str, int]:
 
 
 def serving_port(own: list[Opening], wanted: Opening) -> Opening | None:
-    """Return the opening of a task's version that may receive the clients of `wanted`, if any.
+    """Return the public port of a task's version that may receive the clients of `wanted`, if any.
 
     `wanted` is a published port or a site of the newest version.
     """
-    able = [
-        mine
-        for mine in own
-        if (wanted.site and mine.site == wanted.site)
-        or (mine.allows(wanted) and mine.port.count >= wanted.port.count)
-    ]
+    able = [mine for mine in own if mine.allows(wanted) and mine.port.count >= wanted.port.count]
     return min(
         able,
-        key=lambda mine: (
-            (mine.site, mine.number) != (wanted.site, wanted.number),
-            mine.name != wanted.name,
-        ),
+        key=lambda mine: (mine.number != wanted.number, mine.name != wanted.name),
         default=None,
     )
 
@@ -197,7 +189,8 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
                 "use the host's network"
             )
         opened += [
-            f"groups.{name}.{'ingress' if one.site else f'ports.{one.name}'}: {_describe(one)}"
+            # A site may come from a compose file's labels, so no key is right for every file.
+            f"groups.{name}{'' if one.site else f'.ports.{one.name}'}: {_describe(one)}"
             for one in after
             if not any(_covers(known, one) for known in before)
         ]

@@ -1,25 +1,28 @@
 """Property tests that a rollout exposes nothing that neither version of a job exposes.
 
 The oracle reads the job files, as a user would. What is exposed is found by following a node's
-network plan and its proxy's upstreams to the tasks.
+network plan and its proxy's routes to the tasks. Sites are judged by what becomes of single URLs.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec import to_builtins
 
 from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.outcome import JobAccepted
 from cube.model.task import Task
+from cube.network.core.plan import ingress_networks
 from cube.network.core.values import Endpoint
-from cube.sites.core.proxy_config import SitePlanner
+from cube.sites.core.proxy_config import Site, SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address, mesh_facts
 from tests.support.examples import examples
 
@@ -28,18 +31,34 @@ pytestmark = pytest.mark.promise("P1")
 Tree = dict[str, Any]
 ASSIGNED_FIRST = 20_000  # MeshCluster assigns host ports from here on
 IMAGE_PORT = 90
+SITES = ("a.org", "a.org/api", "a.org/api/admin")
+URLS = ("a.org/x", "a.org/admin", "a.org/apiary", "a.org/api/x", "a.org/api/admin/x")
+STEPS: list[Tree] = [
+    {"strip_prefixes": ["/api"]},
+    {"redirect_from": "/admin", "redirect_to": "/"},
+    {"request_headers": {"X-User": "guest"}},
+    {"compress": True},
+]
 
 
 class Door(NamedTuple):
-    """A way in. `entry` is a site, or the address and number of a port; 0 is an assigned number."""
+    """A way in. `entry` is the address and number of a port; 0 is an assigned number."""
 
-    entry: str | tuple[str, int]
+    entry: tuple[str, int]
     protocol: str
     target: int
 
     @property
-    def place(self) -> str | int:
-        return self.entry if isinstance(self.entry, str) else self.entry[1]
+    def place(self) -> int:
+        return self.entry[1]
+
+
+class Request(NamedTuple):
+    """A request as a task sees it. `user` is a header that the client tries to forge."""
+
+    path: str
+    user: str
+    is_tls: bool
 
 
 @st.composite
@@ -67,7 +86,7 @@ def groups(draw: st.DrawFn, first_numbers: list[int]) -> Tree:
         }
     tcp = [name for name, port in ports.items() if port["protocol"] == "tcp"]
     return {
-        "image": "image",
+        "image": draw(st.sampled_from(["one", "two", "three"])),
         "ports": ports,
         "ingress_image_port": "http" not in tcp and len(tcp) != 1,
     }
@@ -78,10 +97,15 @@ def files(draw: st.DrawFn) -> Tree:
     names = draw(st.sampled_from([["web"], ["web"], ["front"], ["web", "front"]]))
     numbers = [[8000, 8010, 8020], [8030, 8040, 8050]]
     found = {name: draw(groups(own)) for name, own in zip(names, numbers, strict=False)}
-    for site in ("a.org", "a.org/admin"):
+    for site in SITES:
         if owner := draw(st.sampled_from(["", *names])):
             found[owner].setdefault("ingress", []).append(site)
     for group in found.values():
+        if sites := group.get("ingress"):
+            scopes = st.sampled_from([{}, *({"sites": [site]} for site in sites)])
+            steps = draw(st.lists(st.sampled_from(STEPS), max_size=2))
+            group["middlewares"] = [step | draw(scopes) for step in steps]
+            group["ingress_tls"] = draw(st.sampled_from([False, False, False, True]))
         group["count"] = 8
         group["ingress_image_port"] &= "ingress" in group
         group["update"] = {"canaries": draw(st.integers(0, 1))}
@@ -89,7 +113,7 @@ def files(draw: st.DrawFn) -> Tree:
 
 
 def promised(group: Tree) -> set[Door]:
-    """Return what the group's table in a job file opens, according to docs/network.md."""
+    """Return the ports that the group's table in a job file opens, according to docs/network.md."""
     doors = set()
     for port in group["ports"].values():
         at = port.get("address", "")
@@ -98,15 +122,18 @@ def promised(group: Tree) -> set[Door]:
                 first = 0 if port[key] == "any" else port[key]
                 for n in range(port.get("count", 1)):
                     doors.add(Door((at, first + n), port["protocol"], port["target"] + n))
-    tcp = {
+    return doors
+
+
+def site_target(group: Tree) -> int:
+    tcp: dict[str, int] = {
         name: port["target"] for name, port in group["ports"].items() if port["protocol"] == "tcp"
     }
-    target = (
+    return (
         IMAGE_PORT
         if group["ingress_image_port"]
         else tcp.get("http") or min(tcp.values(), default=0)
     )
-    return doors | {Door(site, "tcp", target) for site in group.get("ingress", ())}
 
 
 def reached(cluster: MeshCluster, node: str) -> Iterator[tuple[str, Door]]:
@@ -123,16 +150,53 @@ def reached(cluster: MeshCluster, node: str) -> Iterator[tuple[str, Door]]:
         for n in range(span.count):
             if first := span.endpoint:
                 yield first.address, Door(("", span.port + n), span.protocol, first.port + n)
-    services = {service.address: service for service in plan.services}
-    for site in SitePlanner(NodeId(f"id-{node}")).plan(cluster.state):
-        for upstream in site.upstreams:
-            host, number = upstream.split(":")
-            endpoints: tuple[Endpoint, ...] = (Endpoint(host),)
-            if service := services.get(host):
-                by_port = {(one.protocol.value, one.port): one.endpoints for one in service.by_port}
-                endpoints = by_port.get(("tcp", int(number)), service.endpoints)
-            for to in endpoints:
-                yield to.address, Door(site.host + site.path, "tcp", to.port or int(number))
+
+
+def behind(cluster: MeshCluster, node: str, site: Site) -> Iterator[tuple[str, int]]:
+    """Yield the address and port of each task that the node's proxy can reach for a site."""
+    services = {service.address: service for service in cluster.plan(node).services}
+    proxy = set(ingress_networks(cluster.state.jobs))
+    reachable = {
+        at for one in services.values() if proxy & set(one.networks) for _, at in one.tasks
+    }
+    for upstream in site.upstreams:
+        host, number = upstream.split(":")
+        endpoints: tuple[Endpoint, ...] = (Endpoint(host),)
+        if service := services.get(host):
+            by_port = {(one.protocol.value, one.port): one.endpoints for one in service.by_port}
+            endpoints = by_port.get(("tcp", int(number)), service.endpoints)
+        for to in endpoints:
+            assert to.address in reachable, "the firewall stops the proxy"
+            yield to.address, to.port or int(number)
+
+
+def contains(site: str, url: str) -> bool:
+    return f"{url}/".startswith(f"{site}/")
+
+
+def through(steps: list[Tree], url: str, *, is_tls: bool) -> Request | None:
+    """Return what the middlewares make of a request, or None if they answer it themselves."""
+    path, user = url.removeprefix("a.org"), "forged"
+    for step in steps:
+        if step.get("redirect_from") and re.search(step["redirect_from"], f"https://a.org{path}"):
+            return None
+        for prefix in step.get("strip_prefixes", ()):
+            path = path.removeprefix(prefix)
+        user = step.get("request_headers", {}).get("X-User", user)
+    return Request(path, user, is_tls)
+
+
+def intended(file: Tree, url: str) -> tuple[str, int, Request] | None:
+    """Return the group, the port and the request that a job file makes of a URL, if any."""
+    groups = file["groups"]
+    sites = {site: name for name, group in groups.items() for site in group.get("ingress", ())}
+    site = max((site for site in sites if contains(site, url)), key=len, default="")
+    if not site:
+        return None
+    group = groups[sites[site]]
+    steps = [step for step in group["middlewares"] if site in step.get("sites", [site])]
+    request = through(steps, url, is_tls=group["ingress_tls"])
+    return (sites[site], site_target(group), request) if request else None
 
 
 class Rollout:
@@ -142,9 +206,12 @@ class Rollout:
         self.cluster = MeshCluster()
         self.history: list[Tree] = []
         self.tasks: dict[str, tuple[Task, Tree]] = {}  # by address, with the task's own group
+        self.healthy: list[Tree] = []  # the versions whose tasks are running
         self.nodes: list[str] = []
 
     def start_tasks(self, state: str) -> None:
+        if state == "running":
+            self.healthy.append(self.history[-1])
         for name, group in self.history[-1]["groups"].items():
             self.nodes.append(node := f"n{len(self.nodes) + 1}")
             self.cluster.do(c.RegisterNode(mesh_facts(node)))
@@ -167,9 +234,45 @@ class Rollout:
                     and (one.target == door.target or one.place == door.place != 0)
                     for one in doors
                 ), "one of the versions keeps it private"
-            if isinstance(door.entry, str):
-                sites = [one.get("ingress", ()) for one in self.history[-1]["groups"].values()]
-                assert any(door.entry in some for some in sites), "the site was removed"
+        for url in URLS:
+            for at, port, request in self.deliveries(url):
+                self.check_delivery(url, at, port, request)
+
+    def deliveries(self, url: str) -> list[tuple[str, int, Request]]:
+        """Return the address, port and request for each task that may get a request for the URL."""
+        if not self.nodes:
+            return []
+        sites = SitePlanner(NodeId("id-n1")).plan(self.cluster.state)
+        for site in sites:
+            if contains(site.host + site.path, url):
+                request = through(to_builtins(site.middlewares), url, is_tls=site.is_tls)
+                return [(*to, request) for to in behind(self.cluster, "n1", site) if request]
+        return []
+
+    def check_delivery(self, url: str, at: str, port: int, request: Request) -> None:
+        task, group = self.tasks[at]
+        newest = self.history[-1]["groups"].values()
+        sites = [site for one in newest for site in one.get("ingress", ())]
+        assert any(contains(site, url) for site in sites), "the site was removed"
+        # Versions with the same container share their tasks, which are updated in place.
+        allowed = [
+            intended(file, url)
+            for file in self.history
+            if container_of(file["groups"].get(task.group, {})) == container_of(group)
+        ]
+        if any((door.protocol, door.target) == ("tcp", port) for door in promised(group)):
+            allowed.append(intended(self.history[-1], url))  # anyone can send it anything already
+        assert (task.group, port, request) in allowed, "its own version would not send this"
+
+    def check_availability(self) -> None:
+        """Check the URLs that the newest version and all healthy versions expose."""
+        for url in URLS:
+            if all(intended(file, url) for file in (*self.healthy, self.history[-1])):
+                assert self.deliveries(url), f"{url} fails"
+
+
+def container_of(group: Tree) -> list[object]:
+    return [group.get(key) for key in ("image", "ports", "ingress_image_port")]
 
 
 @settings(max_examples=examples(400), deadline=None)
@@ -195,6 +298,32 @@ def test_rollout_exposes_nothing_that_neither_version_exposes(
     rollout.check()
 
 
+@settings(max_examples=examples(200), deadline=None)
+@given(files(), files(), st.sampled_from(["starting", "running"]), st.booleans())
+def test_url_that_both_versions_expose_is_served_throughout_a_rollout_and_its_rollback(
+    old: Tree, new: Tree, state: str, has_same_ports: bool
+) -> None:
+    for group in (*old["groups"].values(), *new["groups"].values()):
+        if has_same_ports:  # most real rollouts keep their one private port
+            group["ports"] = {"http": {"target": 80, "protocol": "tcp"}}
+            group["ingress_image_port"] = False
+    for group in new["groups"].values():
+        group["image"] = "newer"
+    rollout = Rollout()
+    for file, reached_state in ((old, "running"), (new, state)):
+        assert isinstance(rollout.cluster.submit(parse_tree(file)), JobAccepted)
+        rollout.history.append(file)
+        if file is new:
+            rollout.check_availability()
+        rollout.start_tasks(reached_state)
+        rollout.check()
+        rollout.check_availability()
+    rollout.cluster.do(c.RollBackJob("shop", 1))
+    rollout.history.append(old)
+    rollout.check()
+    rollout.check_availability()
+
+
 @settings(max_examples=examples(60), deadline=None)
 @given(files())
 def test_job_with_one_version_exposes_exactly_what_its_file_says(file: Tree) -> None:
@@ -204,3 +333,6 @@ def test_job_with_one_version_exposes_exactly_what_its_file_says(file: Tree) -> 
     rollout.start_tasks("running")
     expected = {(at, door) for at, (_, group) in rollout.tasks.items() for door in promised(group)}
     assert rollout.doors() == expected
+    for url in URLS:
+        found = [(rollout.tasks[at][0].group, *rest) for at, *rest in rollout.deliveries(url)]
+        assert found == [one for one in [intended(file, url)] if one]

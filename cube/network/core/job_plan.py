@@ -31,7 +31,7 @@ from cube.model.exposure import (
     serving_port,
 )
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protocol
+from cube.model.job import GroupSpec, OnCheckFailure, PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB
@@ -172,15 +172,21 @@ def is_ingress_network(network: str) -> bool:
     return network.endswith(f"/{INGRESS_JOB}")
 
 
-def replaced_spec(job: Job) -> JobSpec:
-    """Return the job spec that a rollout is replacing, or else the newest spec.
+def replaced_version(job: Job) -> int:
+    """Return the version that a rollout is replacing, or else the newest version.
 
     Groups that were removed in the newest version keep serving until that version is healthy.
     """
     newest = job.deployment
     if newest is None or newest.status is DeploymentStatus.SUCCESSFUL:
-        return job.spec
-    return job.spec_of(newest.from_version) or job.spec
+        return job.version
+    return newest.from_version or job.version - 1  # a version may serve without ever being stable
+
+
+def is_behind_proxy(job: Job, name: str) -> bool:
+    """Return True if the group has sites in the newest version, or in the one that it replaces."""
+    specs = (job.spec, job.spec_of(replaced_version(job)))
+    return any([spec and name in spec.groups and spec.groups[name].ingress for spec in specs])
 
 
 def networks_of(job: Job, group: GroupSpec) -> tuple[str, ...]:
@@ -228,7 +234,7 @@ class _JobPartBuilder:
         group = newest_group(self._job, name)
         wanted = openings(group, self._state.level)
         networks = networks_of(self._job, group) + self._extra_networks
-        if group.ingress:
+        if group.ingress or is_behind_proxy(self._job, name):
             networks = (*networks, ingress_network(self._job.name, name))
         links = tuple([(alias, target.lower()) for target, alias in name_pairs(group.links)])
         client = DnsClient(self._job.id, name, networks, is_internal=group.internal, links=links)

@@ -21,7 +21,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import gateway
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.parsing.addresses import is_loopback, split_address
-from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
+from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_version
 from cube.network.core.port_ranges import split
 from cube.network.core.values import (
     AgentPort,
@@ -314,7 +314,7 @@ def ingress_networks(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
                 ingress_network(job.name, name)
                 for job in jobs.values()
                 if not job.deleted
-                for spec in (job.spec, replaced_spec(job))
+                for spec in (job.spec, job.spec_of(replaced_version(job)) or job.spec)
                 for name, group in spec.groups.items()
                 if group.ingress
             }

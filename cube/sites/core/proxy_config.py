@@ -14,10 +14,8 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
-from cube.model.exposure import newest_group, openings, serving_port
+from cube.model.exposure import newest_group
 from cube.model.ids import JobId, NodeId
-from cube.model.job import GroupSpec
-from cube.model.lifecycle import Desired
 from cube.model.middlewares import Middleware
 from cube.model.network.addressing import gateway, service_address, task_address
 from cube.model.network.ingress import (
@@ -34,9 +32,9 @@ from cube.model.network.ingress import (
 )
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
-from cube.network.core.job_plan import replaced_spec
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
+from cube.sites.core.routing import JobRouter, Target, covering_site
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
@@ -128,67 +126,48 @@ def owners(jobs: immutables.Map[JobId, Job]) -> dict[SiteName, tuple[Job, str]]:
     for job in sorted(jobs_with_sites, key=lambda job: job.id):
         for site, group in sites_of(job.spec).items():
             found.setdefault(site, (job, group))
-    return dict(sorted(found.items(), key=lambda item: (item[0].host, -len(item[0].path), item[0])))
+    return {site: found[site] for site in sorted(found, key=_match_order)}
+
+
+def _match_order(site: SiteName) -> tuple[str, int, str]:
+    return site.host, -len(site.path), site.path
 
 
 def _sites(
     state: ClusterState, node: Node | None, wanted: dict[SiteName, tuple[Job, str]]
 ) -> Iterator[Site]:
-    for site, (job, group) in wanted.items():
-        if not has_valid_punycode(site.host):  # earlier releases accepted such names
+    jobs = {job.id: job for job, _ in wanted.values()}
+    routers = {job.id: JobRouter(state, job) for job in jobs.values()}
+    places = {site: site for site in wanted}
+    for job_id, router in routers.items():
+        # An older version may treat a path below one of the job's sites differently.
+        for place in router.sites():
+            if (site := covering_site(wanted, place)) and wanted[site][0].id == job_id:
+                places[place] = site
+    for place in sorted(places, key=_match_order):
+        if not has_valid_punycode(place.host):  # earlier releases accepted such names
             continue
-        spec = job.spec.groups[group]
-        backends = upstreams(state, node, job, group, spec, site)
-        replaced = replaced_spec(job)
-        old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
-        if old and old not in job.spec.groups and _serving(state, job, old):
-            # The old group serves the site until the new group's tasks are healthy. Both groups
-            # then serve it until the old tasks stop.
-            backends = backends if _serving(state, job, group) else ()
-            backends += upstreams(state, node, job, old, replaced.groups[old], site)
-        steps = tuple(step for step in spec.middlewares if step.applies_to(str(site)))
-        yield Site(site.host, site.path, job.name, group, backends, spec.ingress_tls, steps)
+        job, group = wanted[places[place]]
+        route, targets = routers[job.id].choose(place)
+        backends = tuple(at for target in targets for at in _upstreams(state, node, job, target))
+        yield Site(place.host, place.path, job.name, group, backends, route.is_tls, route.steps)
 
 
-def _serving(state: ClusterState, job: Job, name: str) -> list[Task]:
-    tasks = [state.tasks[task_id] for task_id in state.ids_of_job(job.id)]
-    return [t for t in tasks if t.group == name and t.serving and t.desired is Desired.RUN]
-
-
-def upstreams(
-    state: ClusterState, node: Node | None, job: Job, name: str, group: GroupSpec, site: SiteName
-) -> tuple[str, ...]:
-    """Return the addresses at which this node's proxy reaches the group for one of its sites.
+def _upstreams(state: ClusterState, node: Node | None, job: Job, target: Target) -> tuple[str, ...]:
+    """Return the addresses at which this node's proxy reaches the target.
 
     Normally this is just the service's address. If that address is missing, or could lead to a task
     or port that must not serve the site, return the addresses of the healthy tasks that may.
     """
     is_in_mesh = node is not None and in_mesh(state.settings, node)
-    wanted = next(one for one in openings(group) if one.site == str(site))
-    everyone = (state.tasks[task_id] for task_id in state.ids_of_job(job.id))
-    tasks = [task for task in everyone if task.group == name and not task.released]
-    groups = {task.version: job.group_of(task) for task in tasks}
-    own = {
-        version: opening
-        for version, spec in groups.items()
-        if (opening := serving_port(openings(spec, state.level), wanted))
-    }
-    able = [task for task in tasks if task.version in own]
-    serving = [task for task in able if task.serving and task.desired is Desired.RUN]
-    running = {task.version for task in tasks if not task.ended}
-    is_uniform = newest_group(job, name).ports == group.ports and all(
-        version in own and own[version].name == wanted.name and spec and spec.ports == group.ports
-        for version, spec in groups.items()
-        if version in running
-    )
-    port = wanted.port.service_number
-    if uses_image_port(group):
+    name, port = target.group, target.port.service_number
+    if uses_image_port(newest_group(job, name)):
         # If no task is healthy, the others supply the port, so that a restart reloads no proxy.
-        ports = {task.image_port for task in serving} or _image_ports(state, job, name)
+        ports = {task.image_port for task, _ in target.serving} or _image_ports(state, job, name)
         port = ports.pop() if len(ports) == 1 else 0
-    if is_in_mesh and is_uniform and port and (number := job.addresses.get(name, 0)):
+    if is_in_mesh and target.is_whole_group and port and (number := job.addresses.get(name, 0)):
         return (f"{service_address(state.settings.network.range, number)}:{port}",)
-    found = {_task_upstream(state, task, own[task.version].name, is_in_mesh) for task in serving}
+    found = {_task_upstream(state, task, own, is_in_mesh) for task, own in target.serving}
     return tuple(sorted(found - {""}))
 
 
@@ -201,21 +180,15 @@ def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: 
     range_, task_node = state.settings.network.range, state.nodes.get(task.node_id)
     if not port_name and task_node is not None and is_in_mesh and task.number and task.image_port:
         return f"{task_address(range_, task_node.number, task.number)}:{task.image_port}"
-    port = next(
-        (
-            candidate
-            for candidate in task.ports
-            if candidate.name == port_name and not candidate.address
-        ),
-        None,
-    )
+    port = next((candidate for candidate in task.ports if candidate.name == port_name), None)
     if port is None or task_node is None:
         return ""
-    if not is_in_mesh or not in_mesh(state.settings, task_node):
-        return join_address(task.address, port.host)
-    if task.number:
+    is_direct = is_in_mesh and in_mesh(state.settings, task_node)
+    if is_direct and task.number:
         return f"{task_address(range_, task_node.number, task.number)}:{port.target}"
-    return f"{gateway(range_, task_node.number)}:{port.host}"
+    if port.address:
+        return ""
+    return join_address(gateway(range_, task_node.number) if is_direct else task.address, port.host)
 
 
 # The Caddy configuration

@@ -240,3 +240,8 @@ def test_notice_names_what_a_new_version_makes_public(
 ) -> None:
     found = [notice.partition(": makes ")[2] for notice in notices(shop(old), shop(new), LEVEL)]
     assert found == ([expected] if expected else [])
+
+
+def test_notice_of_a_site_names_no_key_because_it_may_come_from_labels() -> None:
+    [notice] = notices(shop(web(BARE)), shop(web(BARE, ingress=("a.org",))), LEVEL)
+    assert notice == "groups.web: makes port 80 public at https://a.org"

@@ -6,15 +6,18 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.jobfile.read import parse_toml
 from cube.model import commands as c
 from cube.model.errors import BadConfig
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
+from cube.model.middlewares import Middleware
 from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
 from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
+from cube.model.task import Task
 from cube.sites.core.path_config import path_matcher
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
@@ -203,6 +206,69 @@ def test_proxy_keeps_routing_to_old_tasks_until_a_renamed_group_takes_over() -> 
     cluster.report(old.id, "completed")
     [after] = upstreams(cluster)["shop.org"]
     assert after not in before
+
+
+STRIP = (Middleware(strip_prefixes=("/api",)),)
+
+
+@pytest.mark.parametrize("steps", [(), (Middleware(compress=True),)])
+def test_rollout_that_leaves_requests_alone_keeps_the_service_address(
+    steps: tuple[Middleware, ...],
+) -> None:
+    cluster = MeshCluster("a")
+    cluster.submit(job("shop", {"web": web("a.org", count=2)}))
+    cluster.run("shop", "web", "a")
+    before = upstreams(cluster)
+    cluster.submit(job("shop", {"web": web("a.org", count=2, image="new", middlewares=steps)}))
+    assert upstreams(cluster) == before
+    cluster.report(cluster.assign("shop", "web", [1], "a")[0], "running")
+    assert upstreams(cluster) == before
+
+
+def test_new_middlewares_apply_once_their_version_has_half_of_the_healthy_tasks() -> None:
+    cluster = MeshCluster("a")
+    cluster.submit(job("shop", {"web": web("a.org/api", count=4)}))
+    old = cluster.run("shop", "web", "a", "a")
+    cluster.submit(job("shop", {"web": web("a.org/api", count=4, image="new", middlewares=STRIP)}))
+    new = cluster.assign("shop", "web", [2, 3], "a", "a")
+    for task, tasks, steps in ((new[0], old, ()), (new[1], new, STRIP)):
+        cluster.report(task, "running")
+        [site] = SitePlanner(NodeId("id-a")).plan(cluster.state)
+        assert site.middlewares == steps
+        assert set(site.upstreams) == {f"{address(one, 1)}:8000" for one in tasks}
+
+
+def update_in_place(cluster: MeshCluster, task: Task) -> None:
+    cluster.do(c.ApplyPlan(1, "seed", updates=((task.id, 2),)))
+    assert cluster.state.tasks[task.id].version == 2
+
+
+def test_change_of_middlewares_alone_reloads_the_proxy_once_and_keeps_the_address() -> None:
+    cluster = MeshCluster("a")
+    cluster.submit(job("shop", {"web": web("a.org/api", count=2)}))
+    first, second = cluster.run("shop", "web", "a", "a")
+    planner = SitePlanner(NodeId("id-a"))
+    before = planner.plan(cluster.state)
+    cluster.submit(job("shop", {"web": web("a.org/api", count=2, middlewares=STRIP)}))
+    assert planner.plan(cluster.state) is before
+    update_in_place(cluster, first)
+    assert planner.plan(cluster.state) is before
+    update_in_place(cluster, second)
+    assert planner.plan(cluster.state) == (replace(before[0], middlewares=STRIP),)
+
+
+def test_site_stays_with_an_unchanged_group_until_its_new_group_is_healthy() -> None:
+    cluster = MeshCluster("a")
+    cluster.submit(job("shop", {"web": web("a.org")}))
+    [task] = cluster.run("shop", "web", "a")
+    before = upstreams(cluster)
+    cluster.submit(job("shop", {"web": web(), "front": web("a.org")}))
+    update_in_place(cluster, task)
+    assert upstreams(cluster) == before
+    cluster.run("shop", "front", "a")
+    assert upstreams(cluster) == {
+        "a.org": (f"{cluster.service('a', 'shop', 'front').address}:8000",)
+    }
 
 
 # Caddy 2.11 rejects its whole configuration if it cannot decode a host, or if two hosts decode to
