@@ -256,8 +256,8 @@ def volume_history(settings: Settings, name: str) -> None:
         for backup in history.backups:
             out(backup.snapshot)
     elif settings.output != "json":
-        is_operator = settings.client.status().caller.role == "operator"
-        _print_history(history, name, may_restore=is_operator)
+        caller = settings.client.status().caller
+        _print_history(history, name, may_restore=caller is None or caller.role == "operator")
         running = (
             settings.client.volume_operation(one.id) for one in history.operations if one.is_active
         )
