@@ -12,6 +12,7 @@ import msgspec
 
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
+from cube.compose.terms import Advice, translator
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
@@ -19,6 +20,7 @@ from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
+from cube.model.job import JobSpec
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
@@ -160,19 +162,26 @@ def scaling_views(job: Job) -> tuple[ScalingView, ...]:
     )
 
 
-def explanation_view(explanation: Explanation) -> ExplanationView:
+def advice_for(spec: JobSpec, format_: str) -> Advice:
+    """Return a function that rewrites advice to use the keys of the job's file format."""
+    if format_ != "compose":
+        return str
+    return translator({name: group.aliases for name, group in spec.groups.items()})
+
+
+def explanation_view(explanation: Explanation, advice: Advice = str) -> ExplanationView:
     return ExplanationView(
         job=explanation.job,
         group=explanation.group,
         slots=explanation.slots,
         kind=explanation.kind,
-        summary=explanation.summary,
+        summary=advice(explanation.summary),
         reasons=_reasons(explanation.reasons),
         nodes=tuple(
             NodeReasons(node.node_id, node.node, _reasons(node.reasons))
             for node in explanation.nodes
         ),
-        suggestions=explanation.suggestions,
+        suggestions=tuple(map(advice, explanation.suggestions)),
         since=rfc3339(explanation.since_ms),
     )
 

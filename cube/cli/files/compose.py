@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +12,7 @@ from msgspec.structs import replace
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, project_environment, real_path
+from cube.cli.job_state import spec_of
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -238,82 +238,13 @@ def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int
         raise CommandError(USAGE, f"cannot read {path!r}: {error}") from None
 
 
-# Maps each group key of a job file to its compose key. Other keys keep their names under `x-cube`.
-_KEYS = {
-    "resources.memory_max": "deploy.resources.limits.memory",
-    "resources.memory": "deploy.resources.reservations.memory",
-    "resources.cpu_max": "deploy.resources.limits.cpus",
-    "resources.cpu": "deploy.resources.reservations.cpus",
-    "placement.constraints": "deploy.placement.constraints",
-    "placement.max_per_node": "deploy.placement.max_replicas_per_node",
-    "count": "deploy.replicas",
-    "update": "deploy.update_config",
-    "ports": "ports",
-    "mounts": "volumes",
-    "checks": "healthcheck",
-    "env": "environment",
-    "depends_on": "depends_on",
-    "image": "image",
-    "command": "command",
-    "restart": "restart",
-    "stop_timeout": "stop_grace_period",
-    "aliases": "networks",
-    "networks": "networks",
-    "docker.healthcheck": "healthcheck",
-    "docker.pull": "pull_policy",
-    "docker.memory_swap": "memswap_limit",
-}
-# Keys that have the same name in job files and compose files.
-_SAME_KEYS = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
-_X_CUBE_ONLY_KEYS = frozenset({"docker.registry_secret"})
-_NETWORKS = re.compile(r'\bgroups\.([a-z0-9-]+)\.networks = \[[^\]]*"([^"\]]+)"\]')
-_ANY_PORT = re.compile(
-    r'\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = "any" \(now ([0-9]+)\): a free one'
-)
-_GROUP_PATH = re.compile(r"\bgroups\.([a-z0-9-]+)(?:\.([a-z_]+(?:[.\[][A-Za-z0-9_-]+\]?)*))?")
-
-
 def advice_translator(job: JobView) -> Callable[[str], str]:
-    """Return a function that rewrites hints to use the key names of the job's source format."""
+    """Return a function that rewrites hints to use the key names of the job's source format.
+
+    Agents do this too, but not in 0.3.0, and some hints come from the command line itself.
+    """
     if job.format != "compose":
         return str
-    groups = job.spec.get("groups")
-    services = {}
-    for name, group in groups.items() if isinstance(groups, dict) else ():
-        for alias in group.get("aliases", ()) if isinstance(group, dict) else ():
-            if (
-                _INVALID_NAME_CHARS.sub("-", str(alias).lower()) == name
-            ):  # e.g. the compose service `my_db` was converted to the group `my-db`
-                services[name] = str(alias)
-    return lambda text: to_compose_terms(text, services)
+    from cube.compose.terms import translator
 
-
-_INVALID_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
-
-
-def to_compose_terms(text: str, services: Mapping[str, str] = {}) -> str:
-    """Rewrite a hint about a job file so that it uses the key names of a compose file.
-
-    `services` maps group names to service names where the two differ.
-    """
-
-    def path(found: re.Match[str]) -> str:
-        name = services.get(found[1], found[1])
-        if found[2] is None:
-            return f"services.{name}"
-        if found[2].startswith("env."):
-            return f"services.{name}.environment{found[2].removeprefix('env')}"
-        for key, compose_key in _KEYS.items():
-            if found[2] == key or found[2].startswith((f"{key}.", f"{key}[")):
-                return f"services.{name}.{compose_key}"
-        if found[2] in _SAME_KEYS:
-            return f"services.{name}.{found[2]}"
-        if found[2].startswith("docker.") and found[2] not in _X_CUBE_ONLY_KEYS:
-            return f"services.{name}.{found[2].removeprefix('docker.')}"
-        return f"services.{name}.x-cube.{found[2]}"
-
-    text = _NETWORKS.sub(r"groups.\1.networks: add \2, an external network", text)
-    text = text.replace("docker.healthcheck = false", "docker.healthcheck: disable: true")
-    text = text.replace('write host = "any"', "list it in ports")
-    text = _ANY_PORT.sub(r"groups.\1.ports: leave out \2, and any free port is taken", text)
-    return _GROUP_PATH.sub(path, text.replace("in the job file", "in the compose file"))
+    return translator({name: spec_of(job, name).get("aliases", ()) for name in job.groups})

@@ -56,7 +56,7 @@ class JobFiles(NamedTuple):
         """Rewrite a hint about a job to use the key names of the format that these files are in."""
         if not self.are_compose:
             return text
-        from cube.cli.files.compose import to_compose_terms
+        from cube.compose.terms import to_compose_terms
 
         return to_compose_terms(text)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -34,6 +35,7 @@ from cube.compose.assemble import DOTENV
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
 from cube.compose.surroundings import ProjectInputs
+from cube.compose.terms import Advice
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
@@ -140,7 +142,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     """
     expected = call.expected_version()
     format_, origin = _format(call), origin_of(call)
-    spec, data, notes, edited, project, unset = await read_job(call)
+    spec, data, notes, edited, project, unset, advice = await read_job(call)
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
             "refused",
@@ -174,9 +176,20 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         same_images=same,
         tags=resolved.digests,
     )
-    taken = await take_over(call, await find_compose_data(call, spec, project), body)
-    proposed = await call.propose(body, data)
-    return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken))
+    with advising(advice):
+        taken = await take_over(call, await find_compose_data(call, spec, project), body)
+        proposed = await call.propose(body, data)
+    return _changed(call, spec.name, proposed, (*notes, *map(advice, resolved.notes), *taken))
+
+
+@contextlib.contextmanager
+def advising(advice: Advice) -> Iterator[None]:
+    """Apply `advice` to the message of any Problem that is raised."""
+    try:
+        yield
+    except Problem as problem:
+        problem.detail = advice(problem.detail)
+        raise
 
 
 def origin_of(call: Call) -> str:
@@ -196,7 +209,7 @@ def _format(call: Call) -> str:
 
 async def validate_job(call: Call) -> Reply[JobValid]:
     """Check a job without submitting it, and return it with every default filled in."""
-    spec, _, notes, _, _, unset = await read_job(call)
+    spec, _, notes, _, _, unset, _ = await read_job(call)
     return call.json(
         JobValid(
             valid=True,
@@ -214,6 +227,7 @@ class _ReadJob(NamedTuple):
     edited: _Edited | None = None
     project: str = ""  # Docker Compose's name for the project, if the job comes from a compose file
     unset: Mapping[str, str] = {}  # see JobPlanView.unset_variables
+    advice: Advice = str  # rewrites advice to use the keys of the job's file format
 
 
 class _Edited(NamedTuple):
@@ -253,7 +267,7 @@ async def read_job(call: Call) -> _ReadJob:
                 notes=(*opened, *found.notes), edited=_Edited(newest, edits, same), project=""
             )
         lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
-        return found._replace(notes=(*opened, *lost, *found.notes))
+        return found._replace(notes=(*map(found.advice, (*opened, *lost)), *found.notes))
 
     return await call.in_thread(read, len(data))
 
@@ -292,8 +306,8 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     spec = exposure.for_level(spec, state.level)
     if state.level < CONFIDENTIAL_LEVEL:
         spec = msgspec.structs.replace(spec, confidential=())
-    notes = (
-        *notes,
+    advice = render.advice_for(spec, COMPOSE if project else _format(call))
+    found = (
         *warnings(spec),
         *dependencies.warnings(state, spec),
         *ports.warnings(state, spec),
@@ -303,7 +317,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *images.warnings(state, spec),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
-    return _ReadJob(spec, data, notes, project=project, unset=unset)
+    return _ReadJob(spec, data, (*notes, *map(advice, found)), None, project, unset, advice)
 
 
 async def _read_text(call: Call) -> bytes:
@@ -424,7 +438,8 @@ async def explain_job(call: Call) -> Reply[WhyView]:
         found = await asyncio.to_thread(with_hidden_obstacles, call, job.name, found)
     if not call.api.cluster.log_status().quorum:
         found = without_promises(found)
-    explanations = tuple(render.explanation_view(explanation) for explanation in found)
+    advice = render.advice_for(job.spec, job.versions[-1].format)
+    explanations = tuple(render.explanation_view(explanation, advice) for explanation in found)
     explanations += tuple(await refusals(call, job))
     return call.json(
         WhyView(job.name, status, explanations, call.state.index, render.scaling_views(job))

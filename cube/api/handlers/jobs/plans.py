@@ -18,11 +18,12 @@ from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import tags
-from cube.api.handlers.jobs.jobs import COMPOSE, origin_of, read_job
+from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
+from cube.compose.terms import Advice
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import losses
 from cube.model import commands
@@ -66,7 +67,7 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited, project, unset = await read_job(call)
+    spec, _, notes, edited, project, unset, advice = await read_job(call)
     # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
     if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
         spec = hidden
@@ -74,7 +75,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     same = () if edited is None else edited.same_images
     resolved = await tags.ask(call, spec, same)
     data = await adoption.find_compose_data(call, spec, project)
-    notes = (*notes, *resolved.notes, *data.sentences, *data.warnings)
+    notes = (*notes, *map(advice, resolved.notes), *data.sentences, *data.warnings)
     if (obstacle := data.obstacle()) is not None:
         notes = (*notes, f"the job cannot start yet, because {obstacle.detail}")
     command = commands.SubmitJob(
@@ -90,16 +91,17 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
-    lost = (*unset.values(), *(() if edited is not None else _losses(call, spec)))
+    lost = (*unset.values(), *(() if edited is not None else map(advice, _losses(call, spec))))
     risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
-        plan = _job_plan(state, spec, notes, lost, found)
+        plan = _job_plan(state, spec, notes, lost, found, advice)
         return msgspec.structs.replace(
             plan, adopts=data.names, risks=risks, unset_variables=dict(unset)
         )
 
-    return await _dry_run_reply(call, state, command, view)
+    with advising(advice):
+        return await _dry_run_reply(call, state, command, view)
 
 
 async def plan_takeover(call: Call) -> Reply[TakeoverView]:
@@ -175,7 +177,12 @@ def _with_stored(state: ClusterState, text: str) -> ClusterState:
 
 
 def _job_plan(
-    state: ClusterState, spec: JobSpec, notes: tuple[str, ...], lost: tuple[str, ...], found: DryRun
+    state: ClusterState,
+    spec: JobSpec,
+    notes: tuple[str, ...],
+    lost: tuple[str, ...],
+    found: DryRun,
+    advice: Advice,
 ) -> JobPlanView:
     assert isinstance(found.outcome, JobAccepted), found.outcome
     assert found.submitted is not None
@@ -195,7 +202,7 @@ def _job_plan(
         ),
         moves=_moves(own.moves),
         explanations=tuple(
-            render.explanation_view(explanation) for explanation in own.explanations
+            render.explanation_view(explanation, advice) for explanation in own.explanations
         ),
         others=tuple(_effect(effect) for effect in found.jobs if effect is not own),
         warnings=notes,

@@ -7,7 +7,7 @@ import json
 import shlex
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import click
 
@@ -25,7 +25,7 @@ from cube.cli.commands.jobs.run_submission import (
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import advice_translator, to_compose_terms
+from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import (
     FORMATS,
     JobFiles,
@@ -90,6 +90,7 @@ def run_command(
     """
     client = settings.client
     directory, prepare = "", None
+    advice: Callable[[str], str] = str
     before, after = files_and_command(words)
     if not before and not filenames:
         _check_no_file(profiles, project, is_built=is_built)
@@ -107,7 +108,7 @@ def run_command(
             has_resources=bool(memory or memory_max or cpu),
         )
         files = resolve_job_files(before, filenames, format_, profiles, "run", project)
-        read = read_job(files, client)
+        read, advice = read_job(files, client), files.advice
         # plain HTTP implies an --insecure agent, which listens only on the loopback interface
         if client.scheme == "http":
             check_local_processes(read)
@@ -121,8 +122,7 @@ def run_command(
         consent = None if yes else functools.partial(ask, again=again)
         changed = submit(client, new, check_version, consent, prepare)
     except ApiProblem as problem:
-        if new.format_:
-            problem.detail = to_compose_terms(problem.detail)
+        problem.detail = advice(problem.detail)
         raise
     if directory:
         note(directory)

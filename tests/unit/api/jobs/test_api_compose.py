@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from tests.fakes.served import Served, read, served
 
 Json = Any
@@ -147,3 +148,41 @@ services:
         }
         assert all(error["path"].startswith("services.web.") for error in found["errors"])
         assert api.world.state is before
+
+
+SHARING = b"""
+name: shop
+services:
+  my_web: {image: nginx, deploy: {replicas: 2}, volumes: ["files:/a"]}
+  worker: {image: nginx, volumes: ["files:/a"]}
+volumes: {files: {}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("path", "status"), [("/v1/jobs", 201), ("/v1/jobs/plan", 200), ("/v1/jobs/validate", 200)]
+)
+async def test_warnings_about_a_compose_file_use_its_keys(path: str, status: int) -> None:
+    async with served() as api:
+        warnings = "\n".join((await post(api, path, status, SHARING))["warnings"])
+        assert "services.my_web." in warnings
+        assert "groups." not in warnings
+
+
+async def test_suggestions_for_a_compose_job_use_its_keys() -> None:
+    hint = "in the job file, set groups.my-web.count = 1"
+    found = Explanation(
+        job="shop",
+        group="my-web",
+        slots=(1,),
+        kind=ExplanationKind.UNPLACED,
+        summary="",
+        suggestions=(hint,),
+    )
+    async with served() as api:
+        await post(api, "/v1/jobs", 201, SHARING)
+        api.cluster.explanations = [found]
+        why: Json = await api.get("/v1/jobs/shop/why")
+        assert why["explanations"][0]["suggestions"] == [
+            "in the compose file, set services.my_web.deploy.replicas = 1"
+        ]

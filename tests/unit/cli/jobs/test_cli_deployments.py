@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from cube.cli.exits import FAILED, UNPLACED, CommandError, print_error
-from cube.cli.files.compose import to_compose_terms
 from cube.cli.job_state import rollout_summary
 from cube.cli.waiting import rollout
 from cube.cli.waiting.rollout import Watch
+from cube.compose.terms import to_compose_terms
 from cube.model.diagnostics.wording import reworded
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView

@@ -22,13 +22,13 @@ from cube.cli.commands.tasks.cp import _remote_stderr
 from cube.cli.errors import report
 from cube.cli.exits import CommandError
 from cube.cli.explanations import _format_reason, print_explanations
-from cube.cli.files.compose import to_compose_terms
 from cube.cli.job_state import display_state, is_done
 from cube.cli.output import note, out, raw, table, write
 from cube.cli.waiting import rollout
 from cube.cli.waiting.progress import Lines
 from cube.cli.waiting.rollout import Watch
 from cube.client.errors import ApiProblem
+from cube.compose.terms import to_compose_terms
 from cube.model.views.answers import ProblemView
 from cube.model.views.jobs import GroupCounts, JobView
 from cube.model.views.nodes import DriverView

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.cli.files.compose import to_compose_terms
+from cube.compose.terms import to_compose_terms
 from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.cluster import Node

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.api.render_tasks import task_view
 from cube.api.slots import SlotsOfJobs, slots_of_job
-from cube.cli.files.compose import to_compose_terms
+from cube.compose.terms import to_compose_terms
 from cube.model.diagnostics.explain import Explanation
 from cube.model.lifecycle import Health, TaskState
 from cube.scheduler.why.explain import explain
