@@ -139,6 +139,18 @@ def test_no_connection_fails_during_200_endpoint_changes(lab: Lab) -> None:
     assert min(count) > 0
 
 
+def test_restarted_agent_removes_the_arp_delay_from_an_existing_interface(lab: Lab) -> None:
+    """With the kernel's default, the first packet to a task on the same host waits up to 0.8 s."""
+    setting = f"net.ipv4.neigh.{lab.names(1).gateway}.proxy_delay"
+    assert lab.run(1, "sysctl", "-n", setting) == "0\n"
+    lab.nodes[1].kill()
+    lab.run(1, "sysctl", "-qw", f"{setting}=80")
+    lab.start(1)
+    lab.mesh_of(1)
+    lab.apply(1)
+    assert lab.run(1, "sysctl", "-n", setting) == "0\n"
+
+
 def test_traffic_continues_while_agent_is_down_and_after_it_restarts(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     with lab.connection("1t2", DB2) as across, lab.connection("1t2", DB1) as near:

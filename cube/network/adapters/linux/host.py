@@ -51,6 +51,7 @@ def set_up(names: Names) -> None:
             HALF_CLOSED.write_text(str(HALF_CLOSED_S))
     # make the host answer ARP requests that tasks send to each other
     _write(f"conf/{gate}/proxy_arp_pvlan", 1)
+    _write(f"neigh/{gate}/proxy_delay", 0)  # by default, each answer waits for up to 0.8 s
     _write(f"conf/{gate}/send_redirects", 0)
     for name in (gate, tunnel, inbound):
         _write(f"conf/{name}/route_localnet", 1)  # make published ports reachable on 127.0.0.1 too
