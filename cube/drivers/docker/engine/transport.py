@@ -45,6 +45,8 @@ class _Pool(UnixHTTPConnectionPool):
 
 class _Adapter(UnixHTTPAdapter):
     def get_connection(self, url: Any, proxies: Any = None) -> Any:
+        # The SDK keeps a pool for each URL, so most requests would open a new connection.
+        url = "http+docker://localhost"
         with self.pools.lock:
             pool = self.pools.get(url)
             if pool is None:
