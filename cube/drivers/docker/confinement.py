@@ -31,19 +31,21 @@ log = logging.getLogger(__name__)
 
 # A default host name needs no mask, because no job can make it equal the name of a service.
 _DEFAULT_NAME = re.compile(r"[0-9a-f]{12}")
+# maximum number of host names that are masked in advance; a prepared task may never start
+EXPECTED_NAMES_MAX = 64
 
 
 class Identities(Protocol):
     """A network filter that stops containers from using addresses other than their own.
 
-    Its methods may block. See network.adapters.linux.identity.
+    Its methods may block, and return False on failure. See network.adapters.linux.identity.
     """
 
     def mac_address(self, task_id: TaskId) -> str: ...
 
-    def confine(self, container_id: str, pid: int, address: str) -> None: ...
+    def confine(self, container_id: str, pid: int, address: str) -> bool: ...
 
-    def pin(self, container_id: str, pid: int, mac_address: str) -> None: ...
+    def pin(self, container_id: str, pid: int, mac_address: str) -> bool: ...
 
 
 class Confinement:
@@ -53,15 +55,26 @@ class Confinement:
         self._engine = engine
         self._identities = identities
         self._host_names: dict[TaskId, str] = {}
+        self._expected_names: dict[TaskId, str] = {}
+        # for each task, the run of its container and the interfaces that have the rules
+        self._confined: dict[TaskId, tuple[object, ...]] = {}
         self._starts: dict[asyncio.Event, mesh.Endpoint] = {}  # set when the start is over
         self._renewals: set[asyncio.Task[None]] = set()
+
+    def expect(self, launch: Launch) -> None:
+        """Mask the host name of a task that will start soon, so that its start need not wait."""
+        if name := _chosen_name(launch.docker.hostname):
+            self._expected_names[launch.task_id] = name
+            if len(self._expected_names) > EXPECTED_NAMES_MAX:
+                del self._expected_names[next(iter(self._expected_names))]
 
     @contextlib.asynccontextmanager
     async def starting(self, launch: Launch) -> AsyncIterator[mesh.Endpoint]:
         """Yield the endpoint for a container that the block starts and then passes to confine().
 
-        A new host name first waits for the starts in progress, because they do not mask it.
+        A host name first waits for the starts in progress that do not mask it.
         """
+        self._expected_names.pop(launch.task_id, None)
         if self._identities is None or launch.network is None or not launch.network.address:
             yield mesh.Endpoint()
             return
@@ -71,32 +84,43 @@ class Confinement:
             raise DriverFailed("network_not_ready", str(error), transient=True) from error
         if name := _chosen_name(launch.docker.hostname):
             self._host_names[launch.task_id] = name
-        exposed = [over for over, other in self._starts.items() if name not in other.masked_names]
+            for over, other in list(self._starts.items()):
+                if name not in other.masked_names:
+                    await over.wait()
+        # Choose the masks after waiting, so that starts that have waited together mask each other.
+        names = frozenset((*self._host_names.values(), *self._expected_names.values()))
         own = asyncio.Event()
-        self._starts[own] = mesh.Endpoint(mac_address, frozenset(self._host_names.values()))
+        self._starts[own] = mesh.Endpoint(mac_address, names)
         try:
-            for over in exposed if name else ():
-                await over.wait()
             yield self._starts[own]
         finally:
             del self._starts[own]
             own.set()
 
     def confine(self, inspected: Raw | None) -> None:
-        """Install the rules in a running container. This method blocks, so run it on a thread."""
+        """Install the rules in a running container, unless it has them. Call this on a thread."""
         if self._identities is None or inspected is None or not inspected["State"]["Running"]:
             return
         networks = inspected["NetworkSettings"]["Networks"] or {}
+        config, state = inspected["Config"], inspected["State"]
+        task_id = TaskId(config["Labels"][LABEL_TASK])
+        # A restart replaces the network namespace, and `docker network connect` the interface.
+        endpoints = [network.get("EndpointID") for network in networks.values()]
+        run = (inspected["Id"], state["Pid"], state.get("StartedAt"), *endpoints)
+        if self._confined.get(task_id) == run:
+            return
+        is_confined = False
         own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
         if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
-            config = inspected["Config"]
             if name := _chosen_name(config.get("Hostname") or ""):  # it may be an earlier agent's
-                self._host_names[TaskId(config["Labels"][LABEL_TASK])] = name
-            self._identities.confine(inspected["Id"], inspected["State"]["Pid"], address)
+                self._host_names[task_id] = name
+            is_confined = self._identities.confine(inspected["Id"], state["Pid"], address)
         elif (mac := networks.get("bridge", {}).get("MacAddress", "")).startswith(
             BRIDGE_MAC_PREFIX
         ):
-            self._identities.pin(inspected["Id"], inspected["State"]["Pid"], mac)
+            is_confined = self._identities.pin(inspected["Id"], state["Pid"], mac)
+        if is_confined:
+            self._confined[task_id] = run
 
     def renew_soon(self, container_id: str) -> None:
         """Confine a container again, because a restart gives it a new network namespace."""
@@ -117,6 +141,8 @@ class Confinement:
 
     def forget(self, task_id: TaskId) -> None:
         self._host_names.pop(task_id, None)
+        self._expected_names.pop(task_id, None)
+        self._confined.pop(task_id, None)
 
     async def close(self) -> None:
         for task in self._renewals:

@@ -329,6 +329,7 @@ class DockerDriver:
 
     async def prepare(self, launch: Launch) -> str:
         check_allowed(launch, self._settings.allow)
+        self._confinement.expect(launch)
         mode = launch.docker.network_mode
         if privileges.is_named_network(mode):
             await self._engine.call(partial(containers.check_network, mode=mode))

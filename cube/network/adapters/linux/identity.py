@@ -57,20 +57,21 @@ class TaskIdentities:
         self._disk.replace(KEY, key)
         return key
 
-    def confine(self, container_id: str, pid: int, address: str) -> None:
+    def confine(self, container_id: str, pid: int, address: str) -> bool:
         """Install the source address filter and the DNS redirection in a running container.
 
-        This method does not raise on failure, and logs only the first failure of each.
+        Return True if both were installed. Only the first failure of each is logged.
         """
-        self._install(redirect_queries, "dns_redirection_missing", container_id, pid, address)
-        self._install(install_filter, "interface_filter_missing", container_id, pid, address)
+        target = container_id, pid, address
+        is_redirected = self._install(redirect_queries, "dns_redirection_missing", *target)
+        return self._install(install_filter, "interface_filter_missing", *target) and is_redirected
 
-    def pin(self, container_id: str, pid: int, mac_address: str) -> None:
+    def pin(self, container_id: str, pid: int, mac_address: str) -> bool:
         """Keep a container on the default bridge from escaping the egress rules with a forged MAC.
 
-        Like confine(), this method does not raise on failure.
+        Return True if the filter was installed.
         """
-        self._install(
+        return self._install(
             install_mac_filter, "interface_filter_missing", container_id, pid, mac_address
         )
 
@@ -81,23 +82,25 @@ class TaskIdentities:
         container_id: str,
         pid: int,
         address: str,
-    ) -> None:
+    ) -> bool:
         try:
             with contextlib.ExitStack() as stack:
                 process = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
                 stack.callback(os.close, process)
                 with open(os.open("cgroup", os.O_RDONLY, dir_fd=process)) as groups:
                     if container_id not in groups.read():
-                        return  # the container has ended, and its pid was reused
+                        return False  # the container has ended, and its pid was reused
                 namespace = os.open("ns/net", os.O_RDONLY, dir_fd=process)
                 stack.callback(os.close, namespace)
                 install(f"/proc/{os.getpid()}/fd/{namespace}", address)
         except (FileNotFoundError, ProcessLookupError):
-            return  # the container has ended
+            return False  # the container has ended
         except (OSError, Unavailable) as error:
             if warning not in self._warned:
                 log.warning("%s cause=%s", warning, error)
             self._warned.add(warning)
+            return False
+        return True
 
 
 def redirect_queries(namespace: str, address: str) -> None:

@@ -6,12 +6,14 @@ import asyncio
 from unittest.mock import Mock
 
 import msgspec
+import pytest
 
-from cube.drivers.docker.confinement import Confinement
-from cube.drivers.docker.labels import LABEL_TASK
+from cube.drivers.docker.confinement import EXPECTED_NAMES_MAX, Confinement
+from cube.drivers.docker.labels import LABEL_TASK, Raw
 from cube.model.ids import TaskId
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch, LaunchNetwork
+from cube.model.network.egress import BRIDGE_MAC_PREFIX
 from tests.unit.drivers.docker.test_docker_parts import LAUNCH
 
 
@@ -53,3 +55,61 @@ async def test_host_name_of_a_recovered_container_is_masked_until_its_removal() 
     assert await start(confinement, "new") == {"db"}
     confinement.forget(TaskId("old"))
     assert await start(confinement, "new") == set()
+
+
+async def test_prepared_tasks_with_host_names_start_together_and_mask_each_other() -> None:
+    confinement = Confinement(Mock(), Mock())
+    for name in ("a", "b"):
+        confinement.expect(launch_of(name, name))
+    async with confinement.starting(launch_of("a", "a")) as first:
+        assert first.masked_names == {"a", "b"}
+        assert await start(confinement, "b", "b") == {"a", "b"}
+
+
+async def test_new_host_names_that_wait_for_the_same_start_mask_each_other() -> None:
+    confinement = Confinement(Mock(), Mock())
+    async with confinement.starting(launch_of("victim")):
+        waiting = [asyncio.create_task(start(confinement, name, name)) for name in "abc"]
+        await asyncio.sleep(0)
+        assert not any(task.done() for task in waiting)
+    assert await asyncio.gather(*waiting) == [{"a", "b", "c"}] * 3
+
+
+async def test_host_names_of_tasks_that_never_start_do_not_accumulate() -> None:
+    confinement = Confinement(Mock(), Mock())
+    for number in range(EXPECTED_NAMES_MAX + 5):
+        confinement.expect(launch_of(f"t{number}", f"host{number}"))
+    assert len(await start(confinement, "new")) == EXPECTED_NAMES_MAX
+
+
+def running(network: str, started_at: str = "10:00", endpoint_id: str = "e1") -> Raw:
+    settings: Raw = {"EndpointID": endpoint_id, "MacAddress": f"{BRIDGE_MAC_PREFIX}:01"}
+    if network != "bridge":
+        settings["IPAMConfig"] = {"IPv4Address": "10.212.1.3"}
+    return {
+        "Id": "0123456789abcdef",
+        "State": {"Running": True, "Pid": 42, "StartedAt": started_at},
+        "Config": {"Labels": {LABEL_TASK: "web"}},
+        "HostConfig": {"NetworkMode": network},
+        "NetworkSettings": {"Networks": {network: settings}},
+    }
+
+
+@pytest.mark.parametrize("network", ["cube1", "bridge"])
+@pytest.mark.parametrize(
+    ("succeeds", "change", "loads"),
+    [
+        (True, {}, 1),
+        (True, {"started_at": "10:01"}, 2),
+        (True, {"endpoint_id": "e2"}, 2),
+        (False, {}, 3),
+    ],
+)
+def test_rules_are_loaded_again_only_after_a_restart_a_reconnection_or_a_failure(
+    network: str, succeeds: bool, change: dict[str, str], loads: int
+) -> None:
+    install = Mock(return_value=succeeds)
+    confinement = Confinement(Mock(), Mock(confine=install, pin=install))
+    for inspected in (running(network), running(network, **change), running(network, **change)):
+        confinement.confine(inspected)
+    assert install.call_count == loads
