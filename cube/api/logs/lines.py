@@ -85,15 +85,18 @@ class Lines:
 
     def of(self, chunk: LogChunk) -> list[LogLine]:
         """Add a chunk and return the lines that it completes."""
-        at, found = rfc3339(chunk.at_ms), []
+        at, found, data = rfc3339(chunk.at_ms), [], chunk.data
+        is_one_line = 0 <= data.find(b"\n") == len(data) - 1 < LINE_BYTES_MAX
+        if is_one_line and not (self._open or chunk.dropped_bytes):  # the usual case
+            return [self._line(at, chunk.stream, data[:-1])]
         if chunk.deleted_until_ms:
             notice = self._line(at, CUBE, gap_text(chunk).encode())
             return [msgspec.structs.replace(notice, expired=True)]
         if chunk.dropped_bytes:
             found = [*self._end(chunk.stream), self._line(at, CUBE, gap_text(chunk).encode())]
         began_at, start = self._open.pop(chunk.stream, (at, b""))
-        parts = (start + chunk.data).split(b"\n")
-        if len(start) + len(chunk.data) > LINE_BYTES_MAX:
+        parts = (start + data).split(b"\n")
+        if len(start) + len(data) > LINE_BYTES_MAX:
             parts = [
                 part[offset : offset + LINE_BYTES_MAX]
                 for part in parts
@@ -102,7 +105,7 @@ class Lines:
         *complete, rest = parts
         if complete:
             found.append(self._line(began_at, chunk.stream, complete[0]))
-            found += [self._line(at, chunk.stream, data) for data in complete[1:]]
+            found += [self._line(at, chunk.stream, part) for part in complete[1:]]
             began_at = at
         if rest:
             self._open[chunk.stream] = (began_at, rest)

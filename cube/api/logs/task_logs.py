@@ -17,7 +17,8 @@ from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.limits.shares import Lane
-from cube.api.logs.lines import Lines, drain_as_json, gap_text, split_chunk
+from cube.api.logs.batches import in_batches
+from cube.api.logs.lines import BATCH_LINES_MAX, Lines, drain_as_json, gap_text, split_chunk
 from cube.api.lookup import find_placed_task, find_task
 from cube.api.render import rfc3339
 from cube.api.security.auth import share_of
@@ -168,13 +169,30 @@ async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator
     # Keep the reader slot after the driver's stream closes, because any incomplete last lines still
     # have to be delivered.
     with reserve(call, Lane.READERS):
-        async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
-            async for chunk in chunks:
-                for found in [lines.end()] if chunk is None else map(lines.of, split_chunk(chunk)):
-                    if found:
+        async with contextlib.aclosing(in_batches(_chunks(call, task, wanted))) as batches:
+            async for chunks in batches:
+                for found in _as_lines(lines, chunks, wanted.follow):
+                    if found is None or found:
                         yield found
-                if wanted.follow and chunk in (None, END_OF_PAST):
-                    yield None
+
+
+def _as_lines(lines: Lines, chunks: list[LogChunk | None], follow: bool) -> Iterator[Batch]:
+    """Yield the lines that the chunks complete, in as few batches as BATCH_LINES_MAX allows."""
+    found: list[LogLine] = []
+    for chunk in chunks:
+        if chunk is None:
+            found += lines.end()
+        elif len(found) + chunk.data.count(b"\n") <= BATCH_LINES_MAX:
+            found += lines.of(chunk)
+        else:
+            yield found
+            found = []
+            yield from map(lines.of, split_chunk(chunk))
+        if follow and chunk in (None, END_OF_PAST):
+            yield found
+            found = []
+            yield None
+    yield found
 
 
 async def _chunks(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import os
 import time
 from collections import deque
@@ -16,7 +17,7 @@ from cube.drivers.docker import containers
 from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.engine import Client, Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
-from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
+from cube.drivers.docker.labels import Found, NodeLabels, time_ns
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX, last_lines
@@ -28,6 +29,8 @@ ALL_TAILS_BYTES_MAX = 128 << 20
 READ_TIMEOUT_S = 30.0
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
 STAMP_MS_BYTES = 23  # length of the timestamp up to and including the milliseconds
+_EPOCH = datetime.datetime.fromisoformat("1970-01-01")  # in UTC, like the engine's timestamps
+_MILLISECOND = datetime.timedelta(milliseconds=1)
 
 
 class LogRequest(msgspec.Struct, frozen=True):
@@ -250,8 +253,7 @@ def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
     def close() -> None:
         if latest is not None:
             stream, stamp = latest
-            at_ms = time_ms(f"{stamp.decode(errors='replace')}Z") if stamp else 0
-            chunks.append(LogChunk(stream, b"".join(parts), at_ms))
+            chunks.append(LogChunk(stream, b"".join(parts), _stamp_ms(stamp)))
 
     for stream, data in entries:
         stamp = b""
@@ -264,3 +266,11 @@ def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
         parts.append(data)
     close()
     return Batch(chunks, until)
+
+
+def _stamp_ms(stamp: bytes) -> int:
+    """Parse the first STAMP_MS_BYTES of a timestamp, faster than time_ms(). Return 0 if invalid."""
+    try:
+        return max(0, (datetime.datetime.fromisoformat(stamp.decode()) - _EPOCH) // _MILLISECOND)
+    except (ValueError, TypeError):  # TypeError: the text has a time zone
+        return 0

@@ -223,19 +223,20 @@ class _Printer:
         return self._sanitizes or self._json or self._timestamps or self._prefixed
 
     def show(self, lines: list[LogLine]) -> None:
-        write = sys.stdout.buffer.write
-        source, start = None, b""
+        pieces: list[bytes] = []  # written at once, in case stdout is unbuffered
+        task_id, prefix = None, b""
         self.has_printed |= bool(lines)
         for line in lines:
             text = f"-- cube: {line.text} --" if line.stream == "cube" else line.text
             if self._json:
-                write(self._as_json(line, text).encode())
+                pieces.append(self._as_json(line, text).encode())
                 continue
-            if source != (line.task_id, line.at):
-                source, start = (line.task_id, line.at), self._prefix(line)
-                start += f"{line.at or '-'} ".encode() if self._timestamps else b""
+            if task_id != line.task_id:
+                task_id, prefix = line.task_id, self._prefix(line)
+            stamp = f"{line.at or '-'} ".encode() if self._timestamps else b""
             data = self._sanitize(text).encode() if self._sanitizes else line.raw or text.encode()
-            write(start + data + b"\n")
+            pieces += (prefix, stamp, data, b"\n")
+        sys.stdout.buffer.write(b"".join(pieces))
         sys.stdout.buffer.flush()
 
     def _as_json(self, line: LogLine, text: str) -> str:

@@ -92,6 +92,19 @@ def test_log_lines_written_to_the_same_stream_in_the_same_millisecond_are_merged
 
 
 @pytest.mark.parametrize(
+    ("stamp", "at_ms"),
+    [
+        (b"2001-09-09T01:46:40.050999999Z", 1_000_000_000_050),
+        (b"0001-01-01T00:00:00.000000000Z", 0),
+        (b"2001-09-09T01:46:40+0100000000", 0),
+        (b"\xff" * 30, 0),
+    ],
+)
+def test_log_line_has_the_time_of_a_valid_stamp_only(stamp: bytes, at_ms: int) -> None:
+    assert [one.at_ms for one in batch_of([("stdout", stamp + b" a\n")]).chunks] == [at_ms]
+
+
+@pytest.mark.parametrize(
     ("count", "last"),
     [(0, ""), (1, "open"), (2, "e\nopen"), (3, "10%\r99%\u2028\x85\x0bd\ne\nopen"),
      (4, "b\n10%\r99%\u2028\x85\x0bd\ne\nopen"), (9, "a\nb\n10%\r99%\u2028\x85\x0bd\ne\nopen")],
