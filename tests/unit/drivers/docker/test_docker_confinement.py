@@ -83,7 +83,10 @@ async def test_host_names_of_tasks_that_never_start_do_not_accumulate() -> None:
 
 
 def running(network: str, started_at: str = "10:00", endpoint_id: str = "e1") -> Raw:
-    settings: Raw = {"EndpointID": endpoint_id, "MacAddress": f"{BRIDGE_MAC_PREFIX}:01"}
+    settings: dict[str, object] = {
+        "EndpointID": endpoint_id,
+        "MacAddress": f"{BRIDGE_MAC_PREFIX}:01",
+    }
     if network != "bridge":
         settings["IPAMConfig"] = {"IPv4Address": "10.212.1.3"}
     return {
