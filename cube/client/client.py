@@ -43,7 +43,7 @@ from cube.model.views.cluster import (
     SettingsView,
     StatusView,
 )
-from cube.model.views.dry_runs import JobPlanView, NodePlanView
+from cube.model.views.dry_runs import JobPlanView, NodePlanView, PreparedJob
 from cube.model.views.failures import FailuresView
 from cube.model.views.forecast import ForecastView, JobRisksView
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
@@ -326,6 +326,27 @@ class Client(NotificationClient, VolumeClient):
         query = given(stored=",".join(stored), edit="1" if is_update else "", image=image)
         query |= given(project=project)
         return self._plan("/v1/jobs/plan", JobPlanView, data, content_type, query)
+
+    def prepare_job(
+        self,
+        data: bytes,
+        content_type: str = JSON,
+        *,
+        origin: str = "",
+        project: str = "",
+        changes_more: bool = False,
+    ) -> PreparedJob | None:
+        """Return what to ask before submitting a job, or None if the agent is too old to tell.
+
+        With `project`, the nodes are searched for the data of that Docker Compose project.
+        """
+        query = given(origin=origin, project=project, changes_more="1" if changes_more else "")
+        try:
+            return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
+        except ApiProblem as problem:
+            if problem.code not in ("no_route", "method_not_allowed"):
+                raise
+            return None
 
     def delete_job(self, name: str) -> JobChanged:
         return self._write("DELETE", _job(name), JobChanged)

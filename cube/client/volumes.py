@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from urllib.parse import quote
 
-from cube.client.base import JSON, BaseClient, given
+from cube.client.base import BaseClient, given
 from cube.client.errors import BadAnswer
 from cube.client.transport import ANSWER_BYTES_MAX, Answer, Request, problem_of
 from cube.model.storage.operations import ARCHIVE_TYPE, SIZE_HEADER
@@ -25,7 +25,6 @@ from cube.model.views.volumes import (
     ReplacePlan,
     RestorePlan,
     SetAsideView,
-    TakeoverView,
     VolumeHistory,
     VolumeSpace,
 )
@@ -132,10 +131,6 @@ class VolumeClient(BaseClient):
 
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()
-
-    def plan_takeover(self, data: bytes, project: str) -> TakeoverView:
-        """Return the data that Docker Compose has left for a compose job, which is given as JSON."""
-        return self._plan("/v1/jobs/takeover", TakeoverView, data, JSON, {"project": project})
 
     def acknowledge_failovers(self, volume: str) -> Acknowledged:
         return self._write("POST", _volume(volume, "ack"), Acknowledged)

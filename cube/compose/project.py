@@ -21,7 +21,7 @@ from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.routes.sites import add_sites
-from cube.compose.routes.withdraw import SiteRights, withdraw
+from cube.compose.routes.withdraw import Sites, withdraw
 from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
@@ -485,14 +485,14 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
     return msgspec.structs.replace(composed, spec=spec)
 
 
-def yield_taken_sites(composed: Composed, rights: SiteRights) -> tuple[Composed, list[str]]:
+def yield_taken_sites(composed: Composed, refusals: Sites) -> tuple[Composed, list[str]]:
     """Return the job without the converted sites that it may not have, and a warning for each.
 
     The cluster would reject the whole job because of such a site.
     """
     job = composed.spec
     sites = [site for name in composed.routed for site in job.groups[name].ingress]
-    refused = {site: why for site in sites if (why := rights.refusal(job.name, site))}
+    refused = {site: refusals[site] for site in sites if site in refusals}
     spec, warnings = withdraw(job, refused)
     groups = spec.groups | {
         name: msgspec.structs.replace(spec.groups[name], ports=ports)

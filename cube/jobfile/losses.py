@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ
+from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.volumes import storage_changes
 from cube.model.units import plural
+from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobView
 
 
@@ -40,11 +42,29 @@ def signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, objec
     return signs
 
 
-def losses(job: JobView, old: JobSpec, new: JobSpec, origin: str) -> list[str]:
-    """Return the reasons to ask before `new` replaces the job, whose spec is `old`."""
-    is_harmless = old == new or is_finished(job)
-    return [
-        *(() if is_harmless else signs_of_unrelated_job(job, origin, new.groups)),
-        *reverted_edits(job.edits, old, new),
-        *storage_changes(old, new),
-    ]
+def prepare(
+    job: JobView,
+    old: JobSpec,
+    new: JobSpec,
+    origin: str,
+    anonymous: Iterable[tuple[str, str, str]] = (),
+    *,
+    changes_more: bool = False,
+) -> PreparedJob:
+    """Return the reasons to ask before `new` replaces the job, whose spec is `old`.
+
+    `anonymous` holds the group, the path and the name of each of the job's anonymous volumes.
+    `changes_more` is True if the job's secrets, configs or images change too.
+    """
+    is_harmless = (old == new and not changes_more) or is_finished(job)
+    return PreparedJob(
+        job=job,
+        signs_of_other_job=()
+        if is_harmless
+        else tuple(signs_of_unrelated_job(job, origin, new.groups)),
+        losses=(
+            *reverted_edits(job.edits, old, new),
+            *storage_changes(old, new),
+            *abandoned_data(old, new, anonymous),
+        ),
+    )

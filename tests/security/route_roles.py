@@ -42,7 +42,7 @@ GET /v1/rebalance
 GET /v1/jobs
 POST /v1/jobs/validate
 POST /v1/jobs/plan
-POST /v1/jobs/takeover
+POST /v1/jobs/prepare
 GET /v1/jobs/{job}
 GET /v1/jobs/{job}/belongings
 GET /v1/jobs/{job}/runs

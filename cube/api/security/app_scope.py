@@ -36,7 +36,7 @@ _INTO_TASKS = (
 # driver.
 _OPEN_TO_APPS = """
     GET /v1/status, GET /v1/events, GET /v1/services, GET /v1/services/{service}, GET /v1/cluster/settings,
-    GET /v1/attention, GET /v1/forecast, GET /v1/jobs/{job}/forecast, POST /v1/jobs/takeover,
+    GET /v1/attention, GET /v1/forecast, GET /v1/jobs/{job}/forecast, POST /v1/jobs/prepare,
     GET /v1/cluster/ca, POST /v1/sign-in/codes, GET /v1/nodes, GET /v1/nodes/{node}, GET /v1/volumes,
     GET /v1/apps, GET /v1/jobs, POST /v1/jobs, POST /v1/jobs/validate, POST /v1/jobs/plan,
     GET /v1/jobs/{job}, DELETE /v1/jobs/{job}, POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/restart,

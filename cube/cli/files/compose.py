@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from cube.client.client import Client
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import Composed, FilesWanted
-    from cube.compose.routes.withdraw import SiteRights
     from cube.compose.surroundings import LocalFiles, ProjectInputs
     from cube.model.job import JobSpec
     from cube.model.views.jobs import JobView
@@ -193,25 +193,16 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     """Return the job without the converted routes that the cluster would reject."""
     if not composed.routed:
         return composed
+    from cube.cli.files import older_agents
     from cube.compose.project import yield_taken_sites
+    from cube.jobfile.render import render
 
-    composed, warnings = yield_taken_sites(composed, _site_rights(client, composed.spec.name))
+    found = client.prepare_job(json.dumps(render(composed.spec)).encode())
+    refused = found.refused_sites if found else older_agents.refused_sites(client, composed.spec)
+    composed, warnings = yield_taken_sites(composed, refused)
     for warning in warnings:
         note(f"warning: {warning}")
     return composed
-
-
-def _site_rights(client: Client, job: str) -> SiteRights:
-    from cube.compose.routes.withdraw import SiteRights
-    from cube.model.security.apps import App, NameKind, owner_of
-
-    owners = {site.name: service.job for service in client.services() for site in service.sites}
-    apps = {app.name: App(app.owned, app.granted) for app in client.apps()}
-    caller = client.status().caller
-    if caller is None:
-        return SiteRights(owners)
-    app = caller.app or owner_of(apps, NameKind.JOB.of(job))
-    return SiteRights(owners, caller.role == "operator", app, apps.get(app, App()))
 
 
 HINT = "docs/compose.md lists every key and what becomes of it"

@@ -47,15 +47,6 @@ def imported_names(client: Client) -> frozenset[str]:
     return frozenset(names)
 
 
-def anonymous_volumes(client: Client, job: str) -> list[tuple[str, str, str]]:
-    """Return the group, the path and the name of each of the job's anonymous volumes."""
-    return [
-        (one.group, one.target, one.name)
-        for one in client.volumes()
-        if one.job == job and one.target
-    ]
-
-
 def _retired_names(client: Client, job: str) -> set[str]:
     return {item.name for item in client.volumes(retired=True) if item.job == job}
 

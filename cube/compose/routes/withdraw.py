@@ -25,6 +25,11 @@ class SiteRights(msgspec.Struct, frozen=True):
     app: str = ""
     grants: App = App()
 
+    def refusals(self, spec: JobSpec) -> dict[str, str]:
+        """Map each of the job's sites that it cannot have to the reason."""
+        sites = (site for group in spec.groups.values() for site in group.ingress)
+        return {site: why for site in sites if (why := self.refusal(spec.name, site))}
+
     def refusal(self, job: str, site: str) -> str:
         """Return the reason why the job cannot have the site, or ""."""
         name = NameKind.SITE.of(site)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.views.forecast import HostForecastView
+from cube.model.views.jobs import JobView
+from cube.model.views.volumes import TakeoverView
 from cube.model.views.why import ExplanationView
 
 
@@ -98,6 +100,19 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     adopts: tuple[str, ...] = ()
     # some hosts without which the job would stay down
     risks: tuple[HostForecastView, ...] = ()
+
+
+class PreparedJob(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts that a client needs before it submits a job. `job` is the one it would replace."""
+
+    job: JobView | None = None
+    # evidence that the submitted job only happens to have the same name
+    signs_of_other_job: tuple[str, ...] = ()
+    # the edits and data that submitting would discard
+    losses: tuple[str, ...] = ()
+    # maps each site that the job may not have to the reason
+    refused_sites: dict[str, str] = {}
+    takeover: TakeoverView = TakeoverView()
 
 
 class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):

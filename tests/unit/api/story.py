@@ -179,7 +179,7 @@ STORY: list[Any] = [
     ("GET", "/v1/volumes/mail_db/undo"), ("POST", "/v1/volumes/mail_db/undo"),
     lambda api: with_compose_volume(api),
     ("GET", "/v1/nodes/n1/compose-volumes?project=chat&volumes=chat_db"),
-    ("POST", "/v1/jobs/takeover?project=chat", CHAT),
+    ("POST", "/v1/jobs/prepare?project=chat", CHAT),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),

@@ -34,7 +34,7 @@ def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> No
         assert is_peers is internal is (route.kind is Kind.PEER), route.path
         if route.role is Role.VIEWER and route.method not in ("GET", "HEAD"):
             harmless = ("/v1/jobs/validate", "/v1/jobs/plan", "/v1/nodes/{node}/plan")
-            assert route.path in (*harmless, "/v1/jobs/takeover", "/v1/sign-in/codes")
+            assert route.path in (*harmless, "/v1/jobs/prepare", "/v1/sign-in/codes")
 
 
 async def test_cached_replica_counts_are_recomputed_only_after_a_job_or_node_changes() -> None:

@@ -133,7 +133,7 @@ HARMLESS_ROUTES = """
     POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
-    POST /v1/jobs/takeover, POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run, POST /v1/jobs/{job}/tasks,
+    POST /v1/jobs/prepare, POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run, POST /v1/jobs/{job}/tasks,
     POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/start, POST /v1/jobs/{job}/stop,
     POST /v1/nodes/{node}/gc, POST /v1/nodes/{node}/plan,
     POST /v1/raft/snapshot, POST /v1/raft/transfer, POST /v1/rebalance,

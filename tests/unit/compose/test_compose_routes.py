@@ -269,10 +269,14 @@ def test_malformed_deploy_labels_are_accepted(labels: object) -> None:
     assert not served(project(web={"deploy": {"labels": labels}}))
 
 
+def without_refused(found: Composed, rights: SiteRights) -> tuple[Composed, list[str]]:
+    return yield_taken_sites(found, rights.refusals(found.spec))
+
+
 def test_converted_site_of_another_job_is_dropped_with_its_port() -> None:
     found = project(web=labelled(*router()))
-    assert yield_taken_sites(found, SiteRights({"a.org": "shop"})) == (found, [])
-    found, warnings = yield_taken_sites(found, SiteRights({"a.org": "blog"}))
+    assert without_refused(found, SiteRights({"a.org": "shop"})) == (found, [])
+    found, warnings = without_refused(found, SiteRights({"a.org": "blog"}))
     assert not served(found)
     assert not found.spec.groups["web"].ports
     assert "job blog" in warnings[0]
@@ -329,7 +333,7 @@ def test_site_does_not_bypass_a_middleware_that_may_restrict_access() -> None:
 def test_dropping_a_restricted_site_also_drops_the_site_around_it() -> None:
     found = project(web=labelled(*router()), admin=labelled(*ADMIN, *CLEARS_USER))
     assert len(served(found)) == 2
-    assert not served(yield_taken_sites(found, SiteRights({"a.org/admin": "blog"}))[0])
+    assert not served(without_refused(found, SiteRights({"a.org/admin": "blog"}))[0])
 
 
 @pytest.mark.parametrize(
@@ -345,7 +349,7 @@ def test_dropping_a_restricted_site_also_drops_the_site_around_it() -> None:
 def test_converted_site_that_the_caller_may_not_have_is_dropped(
     rights: SiteRights, why: str
 ) -> None:
-    found, warnings = yield_taken_sites(project(web=using("compress=true")), rights)
+    found, warnings = without_refused(project(web=using("compress=true")), rights)
     assert bool(served(found)) != bool(why)
     assert why in "".join(warnings)
     assert parse_tree(render(found.spec)) == found.spec

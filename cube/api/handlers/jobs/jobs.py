@@ -272,12 +272,15 @@ async def read_job(call: Call) -> _ReadJob:
     return await call.in_thread(read, len(data))
 
 
-def _site_rights(call: Call, job: str) -> SiteRights:
+def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
+    """Map each of the job's sites that the caller may not give it to the reason."""
+    if not any(group.ingress for group in spec.groups.values()):
+        return {}
     state = call.api.cluster.state()  # includes the sites that an application's token cannot see
     owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
-    app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(job))
+    app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
     may_share = is_operator(state.trust, call.actor)
-    return SiteRights(owners, may_share, app, state.apps.get(app, App()))
+    return SiteRights(owners, may_share, app, state.apps.get(app, App())).refusals(spec)
 
 
 def _composed(kind: str, data: bytes, project: str) -> Composed:
@@ -297,7 +300,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     if kind in _YAML:
         composed = _composed(kind, data, project)
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
-        composed, left_out = yield_taken_sites(composed, _site_rights(call, composed.spec.name))
+        composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
         spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
         project, assumed = composed.project, composed.assumed
     else:

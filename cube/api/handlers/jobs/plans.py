@@ -12,20 +12,20 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from cube.api import render
+from cube.api import query, render
 from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import tags
-from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job
+from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job, refused_sites
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
 from cube.compose.terms import Advice
 from cube.jobfile.diff import spec_changes
-from cube.jobfile.losses import losses
+from cube.jobfile.losses import prepare
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
@@ -34,7 +34,6 @@ from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
 from cube.model.units import parse_duration_ms
 from cube.model.views.dry_runs import (
@@ -45,6 +44,7 @@ from cube.model.views.dry_runs import (
     MoveView,
     NodePlanView,
     PlacementView,
+    PreparedJob,
 )
 from cube.model.views.volumes import TakeoverView
 from cube.model.volume_claims import all_volumes
@@ -91,7 +91,8 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
-    lost = (*unset.values(), *(() if edited is not None else map(advice, _losses(call, spec))))
+    replaced = _replacement(call, spec, advice) if edited is None else PreparedJob()
+    lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses)
     risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
@@ -104,35 +105,37 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         return await _dry_run_reply(call, state, command, view)
 
 
-async def plan_takeover(call: Call) -> Reply[TakeoverView]:
-    """Show the data from Docker Compose that a job needs, or why the job cannot have it.
+async def prepare_job(call: Call) -> Reply[PreparedJob]:
+    """Show what a job would discard, the sites it cannot have, and its Docker Compose data.
 
-    Nothing is changed. Unlike a plan, this works before the job's secrets and images are stored.
+    Nothing is changed. Unlike a plan, this does not run the scheduler, and it works before the
+    job's secrets and images are stored. Set `changes_more` if any of those will change.
     """
     read = await read_job(call)
     data = await adoption.find_compose_data(call, read.spec, read.project)
     adoption.check_takeover(call, data)
-    return call.json(
-        TakeoverView(
-            volumes=data.names,
-            sentences=data.sentences,
-            warnings=data.warnings,
-            unchecked=data.unchecked,
-        )
+    takeover = TakeoverView(
+        volumes=data.names,
+        sentences=data.sentences,
+        warnings=data.warnings,
+        unchecked=data.unchecked,
     )
+    sites = await asyncio.to_thread(refused_sites, call, read.spec)
+    found = _replacement(call, hidden_spec(read.spec) if call.is_viewer else read.spec, read.advice)
+    return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
 
 
-def _losses(call: Call, spec: JobSpec) -> tuple[str, ...]:
+def _replacement(call: Call, spec: JobSpec, advice: Advice) -> PreparedJob:
     origin, job = origin_of(call), call.state.job_named(spec.name)
+    changes_more = query.flag(call.query, "changes_more")
     if job is None:
-        return ()
+        return PreparedJob()
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
-    records = (one for one in all_volumes(call.state) if one.job_id == job.id)
+    records = (one for one in all_volumes(call.state) if one.job == job.name)
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
-    return (
-        *losses(view, job.spec, spec, origin if "origin" in call.query else ""),
-        *abandoned_data(job.spec, spec, anonymous),
-    )
+    origin = origin if "origin" in call.query else ""
+    found = prepare(view, job.spec, spec, origin, anonymous, changes_more=changes_more)
+    return msgspec.structs.replace(found, losses=tuple(map(advice, found.losses)))
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:

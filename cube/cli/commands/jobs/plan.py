@@ -97,9 +97,9 @@ def plan(
 
 def _plan_job(settings: Settings, files: JobFiles) -> int:
     read = read_job(files, settings.client)
-    _, values, loss = review(
-        settings.client, submission_of(files, read, is_built=bool(read.builds))
-    )
+    # The plan reports Docker Compose's data itself, even if it cannot be taken over.
+    new = submission_of(files, read, is_built=bool(read.builds))._replace(project="")
+    _, values, loss, _ = review(settings.client, new)
     job_plan = settings.client.plan_job(
         read.data, read.content_type, plan_to_store(values), project=read.project
     )

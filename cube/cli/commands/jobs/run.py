@@ -44,6 +44,7 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
 from cube.model.views.jobs import JobChanged, JobView
+from cube.model.views.volumes import TakeoverView
 
 
 @command("run", waits=True, context_settings={"ignore_unknown_options": False})
@@ -132,10 +133,17 @@ def run_command(
 
 
 def _prepare(
-    settings: Settings, files: JobFiles, read: ReadJob, new: Submission, again: str, *, yes: bool
+    settings: Settings,
+    files: JobFiles,
+    read: ReadJob,
+    new: Submission,
+    again: str,
+    found: TakeoverView | None,
+    *,
+    yes: bool,
 ) -> tuple[str, ...]:
     """Give the cluster a job's images, and return the volumes to take over from Docker Compose."""
-    adopt = ask_for_compose_data(settings.client, new, again, yes=yes) if new.project else ()
+    adopt = ask_for_compose_data(settings.client, new, found, again, yes=yes) if new.project else ()
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 

@@ -6,11 +6,10 @@ are sent in `If-Match`, so the confirmation applies only to the state that the u
 
 from __future__ import annotations
 
-import functools
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from cube.cli.confirm import confirm
 from cube.cli.exits import CONFLICT, CommandError, clean
@@ -23,7 +22,9 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import origins_differ
+from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobChanged, JobView
+from cube.model.views.volumes import TakeoverView
 
 if TYPE_CHECKING:
     from cube.compose.preparation import ValueToStore
@@ -82,74 +83,46 @@ class Loss(NamedTuple):
 class Review(NamedTuple):
     """The result of comparing a submission with the cluster.
 
-    `version` is the job's current version, 0 if the job does not exist, or -1 if the submission is
-    invalid.
+    `version` is the job's current version, 0 if the job does not exist, or -1 if nothing was
+    compared.
     """
 
     version: int
     values: Sequence[PendingValue] = ()
     loss: Loss | None = None
+    takeover: TakeoverView | None = None
 
 
 def review(client: Client, new: Submission) -> Review:
-    """Compare a submission with the cluster's current state, without changing anything."""
-    from cube.cli.files.volumes import anonymous_volumes, copy_conflicts
-    from cube.model.storage.anonymous import abandoned_data
+    """Ask the agent what a submission would replace, and add what depends on local files."""
+    from cube.cli.files.volumes import copy_conflicts
+    from cube.jobfile.losses import is_finished
 
     tree = _tree(new)
-    name, groups = tree.get("name"), tree.get("groups")
-    if not isinstance(name, str) or not isinstance(groups, dict):
-        return Review(-1)  # the API will report the error
     values = compare(client, new.to_store)
-    sentences = overwritten(name, values)
-    try:
-        job = client.job(name)
-    except ApiProblem as problem:
-        if problem.status != 404:
-            raise
-        if any(item.stored is not None for item in values) and (spec := _spec_of(tree)):
-            # the job does not exist, but a removed job with this name may have left volumes
-            sentences += copy_conflicts(client, None, spec, values)
-        loss = Loss("replace these values", tuple(sentences))
-        return Review(0, values, loss if sentences else None)
-    old, spec = _spec_of(job.spec), _spec_of(tree)
-    is_same = spec is not None and spec == old and not any(item.is_changed for item in values)
-    mistaken = _signs_of_unrelated_job(job, new, tree, is_same=is_same and not new.is_built)
-    if old is not None and spec is not None:
-        sentences += [*_undone_changes(job, old, spec), *copy_conflicts(client, old, spec, values)]
-        sentences += [] if is_same else abandoned_data(old, spec, anonymous_volumes(client, name))
-    if not mistaken and not sentences:
-        return Review(job.version, values)
-    instead = tuple(_alternative_commands(job, new)) if mistaken else ()
-    return Review(
-        job.version, values, Loss(f"replace job {name}", (*mistaken, *sentences), instead)
+    more = new.is_built or any(item.is_changed for item in values)
+    found = client.prepare_job(
+        new.data, new.content_type, origin=new.origin, project=new.project, changes_more=more
     )
+    if found is None:
+        from cube.cli.files import older_agents
 
-
-def _signs_of_unrelated_job(
-    job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
-) -> list[str]:
-    """Return any evidence that the submitted job is unrelated to the existing job of that name."""
-    from cube.jobfile.losses import is_finished, removed_groups, signs_of_unrelated_job
-
-    if is_same or is_finished(job):
-        return []
-    signs = signs_of_unrelated_job(job, new.origin, tree["groups"])
-    removes_groups = removed_groups(job, tree["groups"])
-    if not new.is_named and not removes_groups and (program := _other_program(job.spec, tree)):
-        signs.append(f"it runs {program}, and this run has no name of its own")
-    return signs
-
-
-def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
-    """Describe the `cube update` edits and mounted data that the new spec would discard."""
-    from cube.jobfile.update import reverted_edits
-    from cube.model.storage.volumes import storage_changes
-
-    return [
-        *map(advice_translator(job), reverted_edits(job.edits, old, new)),
-        *storage_changes(old, new),
-    ]
+        found = older_agents.prepare(client, tree, new.origin, changes_more=more)
+    job, mistaken = found.job, found.signs_of_other_job
+    local = tuple(overwritten(str(tree.get("name")), values))
+    # Even if there is no such job, a removed job with this name may have left volumes.
+    if values and (spec := _spec_of(tree)):
+        local += tuple(copy_conflicts(client, _spec_of(job.spec) if job else None, spec, values))
+    if job is None:
+        return Review(
+            0, values, Loss("replace these values", local) if local else None, found.takeover
+        )
+    if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
+        mistaken += (f"it runs {program}, and this run has no name of its own",)
+    sentences = (*mistaken, *map(advice_translator(job), found.losses), *local)
+    instead = tuple(_alternative_commands(job, new)) if mistaken else ()
+    loss = Loss(f"replace job {job.name}", sentences, instead) if sentences else None
+    return Review(job.version, values, loss, found.takeover)
 
 
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
@@ -207,15 +180,14 @@ def ask(loss: Loss, again: str) -> None:
 
 
 def ask_for_compose_data(
-    client: Client, new: Submission, again: str, *, yes: bool
+    client: Client, new: Submission, found: TakeoverView | None, again: str, *, yes: bool
 ) -> tuple[str, ...]:
-    """Offer the data that Docker Compose has left, and return the volumes to take over."""
-    try:
-        found = client.plan_takeover(new.data, new.project)
-    except ApiProblem as problem:
-        if problem.code not in ("no_route", "method_not_allowed"):  # as older releases answer
-            raise
-        return ()
+    """Offer the data that Docker Compose has left, and return the volumes to take over.
+
+    `found` is None if the agent has not been asked yet.
+    """
+    if found is None:
+        found = (client.prepare_job(new.data, project=new.project) or PreparedJob()).takeover
     if found.unchecked:
         hint = f"cube node ls    and bring the node back\n{again}    if it has none of this data"
         confirm(
@@ -262,7 +234,7 @@ def submit(
     new: Submission,
     expected: int | None,
     consent: Callable[[Loss], None] | None,
-    prepare: Callable[[], Sequence[str]] | None = None,
+    prepare: Callable[[TakeoverView | None], Sequence[str]] | None = None,
 ) -> JobChanged:
     """Store the submission's secrets and configs, then submit the job.
 
@@ -271,9 +243,10 @@ def submit(
     to skip the confirmation. `prepare` is called once, after the confirmation and before the first
     write. It returns the volumes to take over from Docker Compose.
     """
-    prepare = functools.cache(prepare or tuple)
+    adopt: Sequence[str] | None = None
 
     def read_and_write() -> JobChanged:
+        nonlocal adopt
         reviewed = Review(-1) if consent is None else review(client, new)
         if expected is not None and new.to_store:
             _check_version(client, new, expected)
@@ -283,7 +256,8 @@ def submit(
             and expected in (None, reviewed.version)
         ):
             consent(reviewed.loss)
-        adopt = prepare()
+        if adopt is None:
+            adopt = prepare(reviewed.takeover) if prepare else ()
         if new.to_store:
             store(client, str(_tree(new)["name"]), new.to_store, reviewed.values)
         version = reviewed.version if expected is None and reviewed.version >= 0 else expected

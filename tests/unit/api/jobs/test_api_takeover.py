@@ -86,7 +86,7 @@ async def test_submission_beside_compose_data_is_refused_and_changes_nothing(
 
 async def test_volumes_of_different_services_are_adopted_on_their_own_nodes() -> None:
     async with cluster([MEDIA], [DB, CACHE]) as (api, _):
-        offer = await post(api, "/v1/jobs/takeover", 200)
+        offer = (await post(api, "/v1/jobs/prepare", 200))["takeover"]
         for status in (201, 200):  # a client may send a request twice
             await post(api, f"/v1/jobs?adopt={','.join(offer['volumes'])}", status)
         assert adopted(api) == {("n1", "shop_media"), ("n2", "shop_db"), ("n2", CACHE.name)}
@@ -167,7 +167,7 @@ async def test_external_volume_that_no_node_has_is_refused() -> None:
 
 
 @pytest.mark.parametrize("app", ["", "shop"])
-@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs?adopt=shop_db", "/v1/jobs/takeover"])
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs?adopt=shop_db", "/v1/jobs/prepare"])
 async def test_deployer_can_neither_take_data_over_nor_start_beside_it(app: str, path: str) -> None:
     async with cluster([], [DB], tokens=True) as (api, _):
         api.world.do(msgspec.structs.replace(create_token(TokenRole.DEPLOYER), app=app))
@@ -180,8 +180,13 @@ async def test_deployer_can_neither_take_data_over_nor_start_beside_it(app: str,
 async def test_application_learns_nothing_about_the_volumes_of_other_projects() -> None:
     async with cluster([], [DB, CACHE], tokens=True) as (api, _):
         api.world.do(msgspec.structs.replace(create_token(TokenRole.DEPLOYER), app="blog"))
-        offer = await post(api, "/v1/jobs/takeover", 200, **bearer(IDS["deployer"]))
-        assert offer == {"volumes": [], "sentences": [], "warnings": [], "unchecked": []}
+        offer = await post(api, "/v1/jobs/prepare", 200, **bearer(IDS["deployer"]))
+        assert offer["takeover"] == {
+            "volumes": [],
+            "sentences": [],
+            "warnings": [],
+            "unchecked": [],
+        }
 
 
 async def test_run_without_a_terminal_stores_nothing_until_it_is_given_yes(tmp_path: Path) -> None:

@@ -372,7 +372,7 @@ async def test_other_roles_see_every_marker(troubled: worker_world.World, role: 
 
 
 @pytest.mark.parametrize(
-    "path", ["plan", "plan?edit=1", "plan?origin=command", "validate", "takeover"]
+    "path", ["plan", "plan?edit=1", "plan?origin=command", "validate", "prepare"]
 )
 async def test_viewer_gets_the_same_answer_for_a_right_and_a_wrong_guess(path: str) -> None:
     right, wrong = (planted(parse_tree(SHOP), suffix) for suffix in (".right", ".wrong"))
