@@ -55,6 +55,7 @@ from cube.worker.driver_facts import DriverFacts
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.lease_keeper import LeaseKeeper
 from cube.worker.local_tasks import DriverTasks
+from cube.worker.next_images import NextImages
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.orphans import Orphans
 from cube.worker.volume_watch import VolumeWatch
@@ -289,6 +290,14 @@ class Node:
             networks=outside.launches,
             archive=self.failures,
             volumes=self.volume_watch,
+            next_images=NextImages(
+                self.id,
+                self._feed,
+                outside.drivers,
+                outside.values,
+                outside.clock,
+                functools.partial(self.proposer.propose, actor="node"),
+            ),
             on_started=measuring.measures.started,
             on_lease_wanted=self._on_lease_wanted,
             on_engine_changed=self._driver_facts.outdated.set,

@@ -31,6 +31,7 @@ from cube.model.task import Task
 from cube.scheduler.move_targets import running_batch_task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.precheck import draining_nodes
+from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.volume_drains import possible_moves
@@ -120,6 +121,8 @@ class Simulation:
             if self.cut:
                 return
             if self._simulate_reports() or moved or self._move_volumes():
+                continue
+            if self._simulate_pulls(job_ids):
                 continue
             wake_at_ms = self._next_wake_ms(job_ids)
             if wake_at_ms is None:
@@ -212,6 +215,19 @@ class Simulation:
                 part = tuple(items[first : first + c.REPORTS_MAX])
                 self.do(c.ReportTasks(node_id, part))
         return bool(reports)
+
+    def _simulate_pulls(self, job_ids: list[JobId]) -> bool:
+        """Make nodes report that they have the images of the jobs' updates. Return True if any did."""
+        state = self.state
+        pulls = {
+            (task.node_id, job.id, task.group, job.version)
+            for job_id in job_ids
+            if (job := state.jobs.get(job_id)) is not None
+            for task in awaited_pulls(state, job, state.tasks_of_job(job_id))
+        }
+        for pull in sorted(pulls):
+            self.do(c.ReportImage(*pull))
+        return bool(pulls)
 
     def _report(self, task: Task) -> c.TaskReport | None:
         return _report_of(task) or self._completed_run(task)

@@ -86,7 +86,7 @@ class TaskEvent(msgspec.Struct, frozen=True, tag="task", tag_field="topic", gc=F
     group: str
     slot: int
     node_id: NodeId
-    kind: str  # placed | state | health | memory | desired | version | released | removed
+    kind: str  # placed | state | health | memory | image | desired | version | released | removed
     state: TaskState
     desired: Desired
     health: Health

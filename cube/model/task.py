@@ -36,6 +36,18 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
     message: str = ""
 
 
+class NextImage(msgspec.Struct, frozen=True, gc=False):
+    """The result of pulling a newer job version's image on a task's node.
+
+    `code` and `message` are empty if the pull succeeded.
+    """
+
+    version: int
+    at_ms: int
+    code: str = ""
+    message: str = ""
+
+
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One placed instance of a group, permanently bound to a slot and a node.
 
@@ -104,6 +116,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     image_port: int = 0
     one_off: int = 0  # the number of the one-off command that the task runs (cube.model.one_offs)
     has_lost_health: bool = False  # whether the task has ever stopped being healthy
+    next_image: NextImage | None = None  # see cube.model.next_images
 
     @property
     def name(self) -> str:

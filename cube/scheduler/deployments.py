@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
+from cube.model.next_images import failed_pull
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
 from cube.scheduler.failures import FAILED_STATES, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
+from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.removed_groups import has_place
 from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
 from cube.scheduler.work import WaitCause, WorkDraft
@@ -55,6 +57,12 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
         failure = _failure(group_pass)
         if failure:
             _fail(draft, deployment, failure, [group_pass.group])
+            return
+    for task in draft.awaited_pulls if draft.waits_for_pulls else ():
+        if (pull := failed_pull(job, task)) is not None:
+            where = draft.state.name_of_node(task.node_id)
+            message = f"{task.name} was left running on {where}: {pull.message}"
+            _fail(draft, deployment, message, [job.spec.groups[task.group]])
             return
     _watch_deadline(draft, deployment, passes)
 
@@ -245,16 +253,28 @@ def deadline_ms(job: Job, progress_ms: int) -> int | None:
 # an image pull in progress, or a one-shot group that other groups wait for.
 
 
-def progress_ms(state: ClusterState, job: Job, tasks: Iterable[Task]) -> int:
+def progress_ms(state: ClusterState, job: Job, tasks: Sequence[Task]) -> int:
     """Return when the job's newest version last made progress, given all of the job's tasks.
 
     During an expected delay, the result is the future time at which the delay should end.
     """
     found = max([task_progress_ms(job, task) for task in tasks], default=0)
     deployment = job.deployment
+    if deployment is not None and _is_pulling_ahead(state, job, tasks):
+        found = max(found, deployment.clock_at_ms + PULL_MS_MAX)
     if deployment is None or not deployment.may_go_back:
         return found
     return max(found, _dependencies_ready_ms(state, job))
+
+
+def _is_pulling_ahead(state: ClusterState, job: Job, tasks: Sequence[Task]) -> bool:
+    """Return True if the update waits for image pulls, and not for a new task to start."""
+    pulls = awaited_pulls(state, job, tasks)
+    return any(failed_pull(job, task) is None for task in pulls) and all(
+        task.state in (TaskState.RUNNING, TaskState.COMPLETED)
+        for task in tasks
+        if task.version == job.version
+    )
 
 
 def task_progress_ms(job: Job, task: Task) -> int:
@@ -262,7 +282,8 @@ def task_progress_ms(job: Job, task: Task) -> int:
     if task.desired is not Desired.RUN:
         return _expected_exit_ms(job, task)
     if not up_to_date(job, task):
-        return 0
+        pull = task.next_image
+        return 0 if pull is None or pull.code else pull.at_ms
     group = job.spec.groups.get(task.group)
     if task.ended or group is None:
         return task.finished_at_ms if task.state is TaskState.COMPLETED else 0

@@ -15,6 +15,7 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.next_images import has_next_image
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with, volumes_of
 from cube.model.task import Task
@@ -178,7 +179,7 @@ def _pinned(
 
 
 def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None:
-    """Place stopped or restarted tasks where their old containers are, if those nodes can take them."""
+    """Place tasks where their old containers or new images are, if those nodes can take them."""
     requests = []
     for request in draft.requests:
         homes = _container_homes(draft, request, by_group.get(request.group, ()))
@@ -198,12 +199,15 @@ def _container_homes(
         return {}
     last = {task.slot: task for task in sorted(tasks, key=lambda task: task.fence)}
     context = filters.Context(draft.state, request.spec, draft.now_ms, on_node=request.on_node)
+    version = request.version or draft.job.version
     return {
         slot: node.id
         for slot in request.slots
         if (task := last.get(slot)) is not None
-        and is_resumable(draft.job, task, request.version or draft.job.version)
-        and may_keep_data(draft.state, task)
+        and (
+            (task.stop_reason is StopReason.UPDATE and has_next_image(task, version))
+            or (is_resumable(draft.job, task, version) and may_keep_data(draft.state, task))
+        )
         and (node := draft.state.nodes.get(task.node_id)) is not None
         and not any(filters.reasons(context, node))
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import functools
 from collections.abc import Container, Mapping
 
 import msgspec
@@ -16,6 +17,7 @@ from cube.model.job import GroupSpec
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.task import Task
+from cube.scheduler.pulls import awaited_pulls
 
 
 class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +112,7 @@ class JobWork(msgspec.Struct, frozen=True):
     run_ends: tuple[RunEnd, ...] = ()
     run_steps: tuple[RunStep, ...] = ()
     misplaced: tuple[Misplaced, ...] = ()
+    pulls: tuple[Task, ...] = ()  # the tasks on whose nodes an image pull holds up the update
 
     @property
     def sleeps(self) -> bool:
@@ -227,6 +230,11 @@ class WorkDraft:
         self.run_ends: list[RunEnd] = []
         self.run_steps: list[RunStep] = []
         self.misplaced: list[Misplaced] = []
+        self.waits_for_pulls = False  # True if a stop was put off because of `awaited_pulls`
+
+    @functools.cached_property
+    def awaited_pulls(self) -> list[Task]:
+        return awaited_pulls(self.state, self.job, self.state.tasks_of_job(self.job.id))
 
     def wake(self, at_ms: int | None) -> None:
         if at_ms is not None and at_ms > self.now_ms:
@@ -244,4 +252,5 @@ class WorkDraft:
             tuple(self.run_ends),
             tuple(self.run_steps),
             tuple(self.misplaced),
+            tuple(self.awaited_pulls) if self.waits_for_pulls else (),
         )

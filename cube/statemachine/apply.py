@@ -170,8 +170,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
     match body:
         case c.ApplyPlan():
             return plans.apply_plan(draft, body)
-        case c.ReportTasks():
-            return tasks.report(draft, body)
+        case c.ReportTasks() | c.ReportImage():
+            return tasks.handle_report(draft, body)
         case c.SubmitJob():
             return jobs.submit(draft, body)
         case c.ScaleJob():

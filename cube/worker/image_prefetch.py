@@ -1,4 +1,4 @@
-"""Pull the image of another node's task, so that its replacement can start here without delay."""
+"""Pull the image of a task that does not run here yet, so that it can start without delay."""
 
 from __future__ import annotations
 

@@ -49,6 +49,7 @@ from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.interruptions import Interruptions
 from cube.worker.launch_networks import LaunchNetworks
+from cube.worker.next_images import NextImages
 from cube.worker.port_checks import PortTests
 from cube.worker.volume_watch import VolumeWatch
 
@@ -110,6 +111,7 @@ class WorkerLoop:
         networks: LaunchNetworks,
         archive: FailureArchive | None = None,
         volumes: VolumeWatch | None = None,
+        next_images: NextImages | None = None,
         on_started: Callable[[str, str, float], None] = lambda _driver, _step, _seconds: None,
         on_lease_wanted: Callable[[], None] = lambda: None,
         on_engine_changed: Callable[[], None] = lambda: None,
@@ -131,14 +133,13 @@ class WorkerLoop:
         self._on_started, self._on_engine_changed = on_started, on_engine_changed
         self.attachments, self.interruptions = Attachments(states), Interruptions()
         self._worker, self._node_id = worker, node_id
-        self._drivers = drivers
-        self._prober, self._clock = prober, clock
+        self._drivers, self._prober, self._clock = drivers, prober, clock
         self._states = states
         self._is_caught_up = is_caught_up
         self._propose = propose
         self._port_tests = PortTests(ports, drivers)
         self._values, self._networks = values, networks
-        self._archive, self._volumes = archive, volumes
+        self._archive, self._volumes, self._next_images = archive, volumes, next_images
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
@@ -193,6 +194,8 @@ class WorkerLoop:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 _ = self._spawn(self._watch())
+                if self._next_images is not None:
+                    _ = self._spawn(self._next_images.run(self._pull_slot))
                 while True:
                     inputs = await self._next_inputs()
                     now_ms = self._clock.monotonic_ms()
@@ -270,6 +273,8 @@ class WorkerLoop:
             self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
                 self._inputs.put_nowait(self._newest)
+        if is_caught_up and self._next_images is not None:
+            self._next_images.follow(state, tasks)
         lease = self._lease
         if lease is not None and state.index >= lease[1]:
             self._lease = None
@@ -447,6 +452,9 @@ class WorkerLoop:
         """Return the slot for an exec check or for hooks, which share their application's limit."""
         task = self._states.state.tasks.get(task_id)
         return self._slot_of_job("" if task is None else task.job, do.Probe)
+
+    def _pull_slot(self, job: str) -> contextlib.AbstractAsyncContextManager[None]:
+        return self._slot_of_job(job, do.Prepare)
 
     def _slot_of_job(self, job: str, kind: type) -> contextlib.AbstractAsyncContextManager[None]:
         app = job and owner_of(self._states.state.apps, NameKind.JOB.of(job))

@@ -424,6 +424,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
         ),
         st.builds(v.ForgetVolumeCopy, NODES, VOLUMES | ANONYMOUS),
+        st.builds(c.ReportImage, NODES, st.just(JobId("job-a")), GROUPS, st.integers(1, 3)),
         st.builds(
             ReportVolumes,
             NODES,

@@ -40,6 +40,7 @@ from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
 from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
+from cube.model.next_images import PULLING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
@@ -113,6 +114,7 @@ class Watch:
         self._why_polled_at = self._started_at  # time of the last `why` request
         self._unplaced_slots = 0  # number of unplaced slots in the last `why` response
         self._explained = False
+        self._reported_pulls: set[str] = set()  # groups whose slow image pull has been announced
         self._failing_at: float | None = None
         self._reported_failing = False
 
@@ -384,7 +386,7 @@ class Watch:
         """Return the number of slots with a serving task whose replacement cannot be placed.
 
         This happens with start-first updates, or if no other node meets new constraints. Only the
-        `why` endpoint reports such slots.
+        `why` endpoint reports such slots. Also announce the image pulls that it reports.
         """
         stays = self._is_open and not self._replaces  # existing tasks are updated in place
         if not any(serves(task) and (stays or task.version < self._version) for task in tasks):
@@ -395,6 +397,12 @@ class Watch:
                 len(explanation.slots) for explanation in found if explanation.kind == "unplaced"
             )
             self._why_polled_at = at
+            for one in found:
+                is_pull = any(reason.code == PULLING for reason in one.reasons)
+                if is_pull and one.group not in self._reported_pulls:
+                    self._reported_pulls.add(one.group)
+                    self._display.pause()
+                    note(f"{self._job}/{one.group}: {one.summary}")
         return self._unplaced_slots
 
     def _failed(self, what: str, tasks: Sequence[TaskView]) -> CommandError:

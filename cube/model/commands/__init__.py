@@ -51,6 +51,7 @@ from cube.model.commands.scheduling import (
     AutoscaleGroup,
     GroupPlacement,
     PlannedStop,
+    ReportImage,
     ReportTasks,
     RunEnd,
     RunStep,
@@ -148,6 +149,7 @@ __all__ = [
     "RemoveNotifyTarget",
     "RemoveStored",
     "RemoveToken",
+    "ReportImage",
     "ReportTasks",
     "ResealSecrets",
     "RestartJob",
@@ -225,6 +227,7 @@ Body = (
     | NoteExec
     | ApplyPlan
     | ReportTasks
+    | ReportImage
     | InitTrust
     | RotateJoinToken
     | CreateJoinToken

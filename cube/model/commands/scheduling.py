@@ -135,6 +135,21 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stopped_for_ms: int = 0
 
 
+class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):
+    """A node's report that it has pulled the image of a group's next version.
+
+    If the pull failed, `code` and `message` say why. See cube.model.next_images.
+    """
+
+    node_id: NodeId
+    job_id: JobId
+    group: str
+    version: int
+    digest: str = ""
+    code: str = ""
+    message: str = ""
+
+
 class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
     """A batch of task reports from the node that runs the tasks.
 

@@ -12,9 +12,10 @@ from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
+from cube.model.next_images import PULLING, failed_pull
 from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.task import Task
-from cube.model.units import exact_size
+from cube.model.units import exact_size, listed
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import set_of
 from cube.scheduler.advice import advice
@@ -179,7 +180,9 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         return
     stopping_ids = {task_id for task_id, _ in work.stops}
     held = [t for t in view.live() if not up_to_date(view.job, t) and t.id not in stopping_ids]
-    if held:
+    if pulls := [task for task in work.pulls if task.group == view.name]:
+        yield _pulling(view, pulls)
+    elif held:
         summary, hints = _why_not_yet(view, held)
         yield view.make(
             [task.slot for task in held],
@@ -189,6 +192,22 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
             hints=hints,
             since_ms=0,
         )
+
+
+def _pulling(view: GroupView, tasks: list[Task]) -> Explanation:
+    """Explain that the tasks keep running until their nodes have the new image."""
+    nodes = listed(sorted({view.state.name_of_node(task.node_id) for task in tasks}), TASKS_MAX)
+    pulling = f"pulling {view.group.image} on {nodes}"
+    failures = [
+        Reason(pull.code, pull.message) for task in tasks if (pull := failed_pull(view.job, task))
+    ]
+    return view.make(
+        sorted(task.slot for task in tasks),
+        ExplanationKind.WAITING,
+        f"{pulling}; the old version keeps running meanwhile",
+        reasons=list(dict.fromkeys(failures))[:FAILURES_MAX] or [Reason(PULLING, pulling)],
+        since_ms=view.job.versions[-1].created_at_ms,
+    )
 
 
 def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:

@@ -29,7 +29,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStoppe
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.reasons import GIVE_UPS, StopReason, TaskReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
-from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, Task
+from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, NextImage, Task
 from cube.statemachine.actors import named
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import images
@@ -200,6 +200,34 @@ def enter(
 def _started_at_ms(draft: Draft, task: Task, state: TaskState, attempt: int) -> int:
     started_at_ms = task.started_at_ms if attempt == task.attempt else 0
     return started_at_ms or (draft.now_ms if state is TaskState.RUNNING else 0)
+
+
+def handle_report(draft: Draft, body: c.ReportTasks | c.ReportImage) -> Outcome:
+    return report(draft, body) if isinstance(body, c.ReportTasks) else _report_image(draft, body)
+
+
+def _report_image(draft: Draft, body: c.ReportImage) -> Outcome:
+    """Record the result of a pull in the group's outdated tasks on that node.
+
+    The version is pinned to the digest, so that the new tasks do not need the registry again.
+    """
+    job = draft.job(body.job_id)
+    if job is None or job.version != body.version:
+        return Done(changed=False)
+    code, message = body.code[:MESSAGE_CHARS_MAX], body.message[:MESSAGE_CHARS_MAX]
+    result = NextImage(body.version, draft.now_ms, code, message)
+    tasks = [
+        task
+        for task in draft.tasks_of_group(job.id, body.group)
+        if task.node_id == body.node_id and task.live and task.version != body.version
+    ]
+    for task in tasks:
+        draft.put_task(msgspec.structs.replace(task, next_image=result), "image")
+    if tasks:
+        images.record(
+            draft, msgspec.structs.replace(tasks[0], version=body.version, image_digest=body.digest)
+        )
+    return Done(changed=bool(tasks))
 
 
 def report(draft: Draft, body: c.ReportTasks) -> Outcome:

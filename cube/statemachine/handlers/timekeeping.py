@@ -40,7 +40,7 @@ from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.model.storage.volumes import Volume
-from cube.model.task import HistoryEntry, Task
+from cube.model.task import HistoryEntry, NextImage, Task
 from cube.model.units import format_duration
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -57,6 +57,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Job: ("created_at_ms", "modified_at_ms"),
     JobVersion: ("created_at_ms",),
     JoinTokenRecord: ("created_at_ms",),
+    NextImage: ("at_ms",),
     Node: ("status_at_ms", "joined_at_ms", "engine_down_at_ms"),
     PushedImage: ("pushed_at_ms",),
     RepositoryCheck: ("at_ms", "passed_at_ms"),
@@ -99,7 +100,7 @@ PARTS: dict[type, tuple[str, ...]] = {
     Standby: ("copy",),
     Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),
     Stored: ("versions",),
-    Task: ("history",),
+    Task: ("history", "next_image"),
     TrustState: ("tokens", "join_tokens", "rotation"),
     VolumeData: ("backup",),
 }

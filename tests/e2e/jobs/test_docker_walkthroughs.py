@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -130,6 +131,36 @@ def test_run_command_with_image_option_starts_a_container_or_reports_that_the_im
     )
     assert missing.returncode in (1, 3, 8)
     assert "image" in missing.stderr
+
+
+def test_update_leaves_the_old_container_running_until_the_new_image_is_pulled(
+    docker_cluster: TestCluster, engine: docker.APIClient, book_image: str, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    cluster.form(1)
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+
+    def file(image: str) -> str:
+        service = {"image": image, "init": True, "command": "sleep 1000"}
+        service |= {"x-cube": {"update": {"min_healthy": "1s"}}}
+        path = tmp_path / "compose.yaml"
+        path.write_text(json.dumps({"name": "shop", "services": {"web": service}}))
+        return str(path)
+
+    cluster.cube("run", file("busybox"))
+    [old] = cluster.serving("shop", 1)
+    with socket.create_server(("127.0.0.1", 0)) as silent_registry:
+        slow = f"127.0.0.1:{silent_registry.getsockname()[1]}/web:2"
+        cluster.cube("run", "--detach", file(slow))
+        assert f"pulling {slow}" in cluster.cube("why", "shop", code=None).stdout
+        unreachable = f"127.0.0.1:{free_port()}/web:3"
+        failed = cluster.cube("run", file(unreachable), code=1)
+    assert "rolled back to v1" in failed.stderr
+    assert f"cannot pull {unreachable}" in failed.stderr
+    assert [task["id"] for task in cluster.serving("shop", 1)] == [old["id"]]
+    assert is_running(engine, old["handle"])
+    cluster.cube("run", file(book_image))
+    assert not is_running(engine, old["handle"])
 
 
 @pytest.fixture

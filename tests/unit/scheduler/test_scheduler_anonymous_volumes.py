@@ -270,6 +270,7 @@ def test_rejected_update_fails_as_soon_with_an_anonymous_volume_as_with_a_named_
         cluster, _, _ = with_data(shop(mounts=mounts))
         cluster.now_ms += 10_000
         cluster.submit(shop(2, mounts=mounts))
+        cluster.advance_tasks()  # the node pulls the image
         cluster.plan()
         cluster.advance_tasks()
         cluster.plan()

@@ -85,7 +85,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown"""
+    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:

@@ -16,7 +16,7 @@ const TASK = { pending: "is waiting to start again", scheduled: "was placed", co
 const NODE = { registered: "joined", facts: "has changed", labels: "has new labels", removed: "was removed", state_copy: "got the leader's state" };
 const NODE_STEPS = new Set(["facts"]);
 // Internal bookkeeping events, which repeat what other events have already reported.
-export const isSilent = (event) => (event.topic === "task" ? ["released", "removed", "version"].includes(event.kind) : event.topic === "node" && event.kind === "facts");
+export const isSilent = (event) => (event.topic === "task" ? ["released", "removed", "version", "image"].includes(event.kind) : event.topic === "node" && event.kind === "facts");
 const CLUSTER = {
   created: "The cluster was created", trust_created: "The cluster has its keys", settings: "The cluster's settings were changed", rebalance: "Tasks are being rebalanced", level: "All nodes were upgraded",
   join_token_created: "A join token was created", join_token_rotated: "The join token was renewed", join_token_used: "A join token was used", join_token_removed: "A join token was removed",
@@ -86,7 +86,7 @@ export const sentence = (event) => TOPICS[event.topic]?.(event) ?? { look: "ok",
 
 // Intermediate steps are hidden on a job's page. The events page shows all of them.
 const STEPS = new Set(["scheduled", "preparing", "starting", "stopping"]);
-const isTaskStep = (event) => STEPS.has(event.state) || event.kind === "removed" || event.kind === "desired" || event.kind === "version" || event.kind === "released" || (event.state === "running" && event.kind === "state");
+const isTaskStep = (event) => STEPS.has(event.state) || event.kind === "removed" || event.kind === "desired" || event.kind === "version" || event.kind === "image" || event.kind === "released" || (event.state === "running" && event.kind === "state");
 export const isStep = (event) =>
   event.topic === "task" ? isTaskStep(event) : event.topic === "deployment" ? event.status === "running" : event.topic === "job" ? JOB_STEPS.has(event.kind) : event.topic === "node" ? NODE_STEPS.has(event.kind) : event.topic === "audit" || VOLUME_STEPS.has(event.kind);
 
