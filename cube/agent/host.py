@@ -76,9 +76,8 @@ class NodeHost:
 def detect_capacity(base: Base) -> Resources:
     """Return the host's detected or configured resources, minus the system's reserved share."""
     found, node = machine.capacity(base.data_dir), base.config.node
-    total = Resources(
-        node.cpu_milli or found.cpu_milli,
-        node.memory_bytes or found.memory_bytes,
-        node.disk_bytes or found.disk_bytes,
+    return Resources(
+        (node.cpu_milli or found.cpu_milli) - node.reserved.cpu_milli,
+        (node.memory_bytes or found.memory_bytes) - node.reserved.memory_bytes,
+        (node.disk_bytes or found.disk_bytes) - node.reserved.disk_bytes,
     )
-    return total - node.reserved

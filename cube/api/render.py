@@ -150,7 +150,7 @@ def scaling_views(job: Job) -> tuple[ScalingView, ...]:
             count=group.count,
             min=policy.min,
             max=policy.max,
-            summary=describe_policy(policy, group.resources.cpu_milli),
+            summary=describe_policy(policy, group.resources.expected.cpu_milli),
             decisions=tuple(
                 ScaleDecisionView(
                     at=rfc3339(decision.at_ms),

@@ -6,7 +6,7 @@ import re
 
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, is_process
-from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, GroupSpec
+from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 from cube.model.units import SIZE_BYTES_MAX
@@ -21,8 +21,6 @@ MODES = {
 GLOBAL_MODES = frozenset({"global", "global-job"})
 JOB_MODES = frozenset({"replicated-job", "global-job"})
 
-_CPU_MILLI = GroupSpec().resources.cpu_milli  # default CPU reservation of a group
-_MEMORY_BYTES = GroupSpec().resources.memory_bytes
 _CPU_PERIOD_US = 100_000
 _RESTART = {
     "no": "never",
@@ -271,8 +269,6 @@ def _cpus(
         group.put("resources.cpu_max", limit / 1000, origin)
     if reservation is not None:
         group.put("resources.cpu", reservation / 1000, reserved.at("cpus"))
-    elif limit and limit < _CPU_MILLI:
-        group.put("resources.cpu", limit / 1000, origin)
 
 
 def _quota(section: ComposeSection) -> int | None:
@@ -300,8 +296,6 @@ def _memory(
         reservation, reserved_at = section.size_bytes(key), section.at(key)
     if reservation:
         group.put("resources.memory", reservation, reserved_at)
-    elif limit and limit < _MEMORY_BYTES:
-        group.put("resources.memory", limit, origin)
     if limit:
         group.put("resources.memory_max", limit, origin)
     _swap(section, limit, group)

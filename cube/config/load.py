@@ -33,6 +33,7 @@ from cube.config.settings import (
     NodeSection,
     ProcessSection,
     RaftSection,
+    ReservedSection,
     SchedulerSection,
     TelemetrySection,
 )
@@ -44,7 +45,6 @@ from cube.model.parsing.addresses import is_loopback, is_unspecified
 from cube.model.parsing.tree_reader import Errors, Table, shown
 from cube.model.parsing.tree_text import FILE, TEXT_BYTES_MAX, toml_tree
 from cube.model.paths import default_data_dir
-from cube.model.resources import Resources
 from cube.model.restarts import AWAY_MS_MAX
 from cube.model.security.privileges import (
     ACCOUNTS_DEFAULT,
@@ -71,7 +71,7 @@ GRACE_MS_MIN = 1_000
 
 SECTIONS: dict[str, type[msgspec.Struct]] = {
     "node": NodeSection,
-    "node.reserved": Resources,
+    "node.reserved": ReservedSection,
     "bind": BindSection,
     "cluster": ClusterSection,
     "raft": RaftSection,
@@ -312,7 +312,7 @@ def _node(
         hint = "accepted: letters, digits, - and ., at most 63"
         section.error("name", f"{shown(values['name'])} is not a name for a node", hint)
     inner = SectionReader(section.errors, "node.reserved", section.raw("reserved"), reserved)
-    values["reserved"] = _read_section(inner, Resources)
+    values["reserved"] = _read_section(inner, ReservedSection)
     values["labels"] = section.labels("labels", labels)
     for field in ("cpu_milli", "memory_bytes", "disk_bytes"):
         if 0 < values[field] <= getattr(values["reserved"], field):

@@ -13,7 +13,6 @@ import msgspec
 
 from cube.gossip.settings import GossipSettings
 from cube.model.job import PlacementPolicy
-from cube.model.resources import NOTHING, Resources
 from cube.model.security.privileges import ACCOUNTS_DEFAULT, USERS_DEFAULT
 
 LOOPBACK = "127.0.0.1"
@@ -44,6 +43,14 @@ class LogFormat(enum.StrEnum):
     JSON = "json"
 
 
+class ReservedSection(msgspec.Struct, frozen=True, kw_only=True):
+    """The [node.reserved] section, which sets resources aside for the host."""
+
+    cpu_milli: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+
+
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [node] section.
 
@@ -57,7 +64,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     cpu_milli: int = 0
     memory_bytes: int = 0
     disk_bytes: int = 0
-    reserved: Resources = NOTHING  # reserved for the host and unavailable to tasks
+    reserved: ReservedSection = ReservedSection()
 
 
 class BindSection(msgspec.Struct, frozen=True, kw_only=True):

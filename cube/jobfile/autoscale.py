@@ -121,7 +121,7 @@ def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
             f"conflicts with the fixed host port {port.host}, which only one task on a node can have",
             "use publish instead of host",
         )
-    if not group.resources.cpu_milli:
+    if not group.resources.expected.cpu_milli:
         return (
             "needs a CPU reservation, because its target is a fraction of it",
             "set resources.cpu",

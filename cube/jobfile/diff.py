@@ -8,6 +8,7 @@ import msgspec
 
 from cube.jobfile.render import Tree, diff, render
 from cube.model.job import GroupSpec, JobSpec
+from cube.model.resources import ASSUMED
 
 _ALWAYS_SHOWN = frozenset({"name", "type", "count", "driver", "image", "command"})
 
@@ -87,7 +88,7 @@ def _group_summary(spec: JobSpec, name: str) -> Tree:
     group = spec.groups[name]
     own, default = (
         render(JobSpec(name=spec.name, type=spec.type, groups={name: variant}))["groups"]
-        for variant in (group, GroupSpec(driver=group.driver))
+        for variant in (group, GroupSpec(driver=group.driver, resources=ASSUMED))
     )
     assert isinstance(own, dict)
     assert isinstance(default, dict)

@@ -44,7 +44,7 @@ from cube.model.job import (
 )
 from cube.model.parsing import signals
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
-from cube.model.resources import Resources
+from cube.model.resources import ASSUMED, Resources
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
@@ -309,19 +309,15 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     """
     cpu_max = RESOURCES.read(table, "cpu_max")
     memory_max = RESOURCES.read(table, "memory_max")
-    # A default reservation must not exceed an explicit limit.
-    cpu, memory = RESOURCES.default("cpu"), RESOURCES.default("memory")
-    fields = RESOURCES.read_all(
-        table,
-        cpu=RESOURCES.read(table, "cpu", min(cpu, cpu_max or cpu)),
-        cpu_max=cpu_max,
-        memory=RESOURCES.read(table, "memory", min(memory, memory_max or memory)),
-        memory_max=memory_max,
-    )
+    fields = RESOURCES.read_all(table, cpu_max=cpu_max, memory_max=memory_max)
+    # An assumed amount must not exceed the limit.
+    cpu, memory = ASSUMED.assumed_cpu_milli, ASSUMED.assumed_memory_bytes
     resources = Resources(
         cpu_milli=fields.pop("resources.cpu_milli"),
         memory_bytes=fields.pop("resources.memory_bytes"),
         disk_bytes=fields.pop("resources.disk_bytes"),
+        assumed_cpu_milli=0 if table.has("cpu") else min(cpu, cpu_max or cpu),
+        assumed_memory_bytes=0 if table.has("memory") else min(memory, memory_max or memory),
     )
     if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
         table.error(

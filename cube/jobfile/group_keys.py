@@ -49,6 +49,7 @@ from cube.model.job import (
 )
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.parsing.tree_reader import Table, shown
+from cube.model.resources import ASSUMED
 
 ATTEMPTS_MAX = 1_000_000
 INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
@@ -75,7 +76,10 @@ RESOURCES = Section(
         "cpu",
         field="resources.cpu_milli",
         type=Cores(),
+        default_note="none",
+        is_unset=lambda group: group.resources.assumed_cpu_milli,
         help="The cores reserved for the task. It can use more while they are idle.",
+        example="0.5",
     ),
     Key(
         "cpu_max",
@@ -90,7 +94,10 @@ RESOURCES = Section(
         "memory",
         field="resources.memory_bytes",
         type=Size(),
+        default_note="none",
+        is_unset=lambda group: group.resources.assumed_memory_bytes,
         help="The memory reserved for the task. It can use more.",
+        example='"128MiB"',
         more="drivers.md#memory",
     ),
     Key(
@@ -117,10 +124,12 @@ RESOURCES = Section(
         "container's limit to its node.",
         process_help=_NEEDS_ROOT,
     ),
-    defaults=GroupSpec(),
+    defaults=GroupSpec(resources=ASSUMED),
     in_model_order=False,
-    intro="The resources of each task. `cpu`, `memory` and `disk` are reservations, which the "
-    "scheduler uses to choose a node. The other keys are limits.",
+    intro="The resources of each task. `cpu`, `memory` and `disk` are reservations: a task runs "
+    "only on a node that has room for them. The other keys are limits. Without `cpu` or `memory`, "
+    "Cube assumes 0.1 cores and 64 MiB to balance the nodes and to share a busy one, but never "
+    "refuses a task for them.",
 )
 
 ANY_PORT = "any"

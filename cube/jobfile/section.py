@@ -41,6 +41,8 @@ class Key:
 
     # Rendering options
     nullable: bool = False  # if True, an empty or zero value is rendered as null
+    # A predicate that is called with the spec. The key is rendered as null if it returns true.
+    is_unset: Callable[[Any], object] | None = None
     # A predicate that is called with the spec. The key is omitted if the predicate returns false.
     applies: Callable[[Any], object] | None = None
     inline: bool = False  # if True, the keys of this table are fields of the enclosing model
@@ -67,6 +69,8 @@ class Key:
 
     def render(self, spec: object) -> object:
         """Return the key's value in `spec` as it appears in a job tree."""
+        if self.is_unset is not None and self.is_unset(spec):
+            return None
         value = spec if self.inline else self.value_in(spec)
         return None if self.nullable and not value else self.type.render(value)
 

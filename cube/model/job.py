@@ -569,8 +569,12 @@ def same_container(old: GroupSpec, new: GroupSpec) -> bool:
     """Return True if a task created from `old` can be updated to `new` without being replaced."""
     if old is new:
         return True
+    # A task can give up a reservation where it runs, but its node may have no room for a new one.
+    before, after = old.resources, new.resources
+    if before != after and not (before.expected == after.expected and after.fits_in(before)):
+        return False
     return all(
         getattr(old, field) == getattr(new, field)
         for field in GroupSpec.__struct_fields__
-        if field not in IN_PLACE_FIELDS
+        if field not in IN_PLACE_FIELDS and field != "resources"
     )

@@ -21,6 +21,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
+from cube.model.job import JobSpec
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.units import listed
@@ -64,6 +65,8 @@ SINCE: dict[str, int] = {
     "RecordStandbyRound.missing_image": 5,
     "ReportImage": 5,
     "ReportVolumes": 5,
+    "Resources.assumed_cpu_milli": 5,
+    "Resources.assumed_memory_bytes": 5,
     "SeenVolume": 5,
     "SetAsideCopy.lost": 5,
     "SetAsideCopy.series": 5,
@@ -167,6 +170,17 @@ def usable(
     if isinstance(body, ChangeApp) and ANY_PORTS in body.names:
         wanted = above.get("PortSpec.any_host", wanted)
     return _refusal(state, wanted) if wanted else body
+
+
+def resources_for_level(spec: JobSpec, level: int) -> JobSpec:
+    """Return the spec with its assumed resources reserved, if the level cannot express them."""
+    if level >= SINCE["Resources.assumed_cpu_milli"]:
+        return spec
+    groups = {
+        name: msgspec.structs.replace(group, resources=group.resources.expected)
+        for name, group in spec.groups.items()
+    }
+    return msgspec.structs.replace(spec, groups=groups)
 
 
 def _without(value: Any, above: Container[str]) -> Any:

@@ -8,8 +8,11 @@ import msgspec
 DISK_FACT, DISK_SHORT = "disk", "short"
 
 
-class Resources(msgspec.Struct, frozen=True, gc=False):
+class Resources(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """An amount of CPU (in millicores), memory and disk (both in bytes).
+
+    The `assumed` amounts stand in for reservations that a job does not make. They guide placement
+    and set a task's share of a busy node, but they take no room.
 
     Subtraction may produce negative amounts.
     """
@@ -17,12 +20,25 @@ class Resources(msgspec.Struct, frozen=True, gc=False):
     cpu_milli: int = 0
     memory_bytes: int = 0
     disk_bytes: int = 0
+    assumed_cpu_milli: int = 0
+    assumed_memory_bytes: int = 0
+
+    @property
+    def expected(self) -> Resources:
+        """Return the reserved and the assumed amounts together, as one reservation."""
+        return Resources(
+            self.cpu_milli + self.assumed_cpu_milli,
+            self.memory_bytes + self.assumed_memory_bytes,
+            self.disk_bytes,
+        )
 
     def __add__(self, other: Resources) -> Resources:
         return Resources(
             self.cpu_milli + other.cpu_milli,
             self.memory_bytes + other.memory_bytes,
             self.disk_bytes + other.disk_bytes,
+            self.assumed_cpu_milli + other.assumed_cpu_milli,
+            self.assumed_memory_bytes + other.assumed_memory_bytes,
         )
 
     def __sub__(self, other: Resources) -> Resources:
@@ -30,6 +46,8 @@ class Resources(msgspec.Struct, frozen=True, gc=False):
             self.cpu_milli - other.cpu_milli,
             self.memory_bytes - other.memory_bytes,
             self.disk_bytes - other.disk_bytes,
+            self.assumed_cpu_milli - other.assumed_cpu_milli,
+            self.assumed_memory_bytes - other.assumed_memory_bytes,
         )
 
     def fits_in(self, free: Resources) -> bool:
@@ -42,3 +60,5 @@ class Resources(msgspec.Struct, frozen=True, gc=False):
 
 
 NOTHING = Resources()
+# The resources of a task whose job file reserves nothing.
+ASSUMED = Resources(assumed_cpu_milli=100, assumed_memory_bytes=64 << 20)

@@ -114,7 +114,7 @@ def load_of(group: GroupSpec, tasks: Sequence[Task], used_milli: Mapping[TaskId,
             by_slot[task.slot] = by_slot.get(task.slot, 0) + used_milli[task.id]
     return Load(
         count=group.count,
-        reserved_milli=group.resources.cpu_milli,
+        reserved_milli=group.resources.expected.cpu_milli,
         used_milli=by_slot,
         serving=tuple(sorted({task.slot for task in own if task.live and task.serving})),
         placed=max((task.slot + 1 for task in own), default=0),

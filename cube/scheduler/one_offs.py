@@ -46,7 +46,9 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
     ]
     if not nodes:
         return "no node that accepts tasks has its driver and meets its constraints"
-    return min(nodes, key=lambda node: (node.id != usual, -state.free(node).memory_bytes, node.id))
+    return min(
+        nodes, key=lambda node: (node.id != usual, -state.free(node).expected.memory_bytes, node.id)
+    )
 
 
 def _ready(state: ClusterState, node_id: NodeId) -> Node | None:

@@ -54,6 +54,11 @@ MARGINAL_UNITS = float(
     1 << 19
 )  # scale factor for normalised marginal costs (at most BASE); stays below COST_MAX
 
+# Assumed resources take no room, so they can overload a node. Under every policy but roundrobin, an
+# overloaded node costs more than any other, and the least overloaded one is preferred.
+OVERLOAD_COST = 7 << (COST_BITS - 3)  # above the formulas' costs for a node that is not overloaded
+OVERLOAD_UNITS = float(1 << 13)  # reaches COST_MAX at 1,024 times a node's capacity
+
 # penalty for each task of the same group on a node; equals the default weight of one affinity
 SAME_GROUP_POINTS = 50
 # maximum number of same-group tasks counted on a node, so that the penalty fits in its bit field
@@ -155,6 +160,16 @@ def cost(
     """
     if policy is PlacementPolicy.ROUNDROBIN:
         return min(active, COST_MAX)
+    used, need = used.expected, need.expected
+    after = used + need
+    peak = max(
+        after.cpu_milli / capacity.cpu_milli if need.cpu_milli and capacity.cpu_milli > 0 else 0.0,
+        after.memory_bytes / capacity.memory_bytes
+        if need.memory_bytes and capacity.memory_bytes > 0
+        else 0.0,
+    )
+    if peak > 1.0:
+        return int(min(OVERLOAD_COST + peak * OVERLOAD_UNITS, float(COST_MAX)))
 
     def shares(resources: Resources) -> tuple[float, float]:
         cpu = share(resources.cpu_milli, capacity.cpu_milli)

@@ -101,7 +101,7 @@ def _claims(
         Claim(volume_set, one.target, need)
         for one in standbys
         if (volume_set := set_of(state, one.source, one.names[0])) is not None
-        and (need := needed_by(state, volume_set)) != NOTHING
+        and not (need := needed_by(state, volume_set)).fits_in(NOTHING)
     ]
 
 

@@ -316,7 +316,8 @@ class Draft:
     def put_task(self, task: Task, kind: str) -> None:
         """Update an existing task, maintain the indexes and emit an event.
 
-        A task's node, job, slot, resources and ports never change, but its address can (moving.py).
+        A task's node, job, slot and ports never change, but its address can (moving.py), and an
+        update in place can give up a reservation.
         When the last task of a deleted job is released, the job's record is removed too.
         """
         old = self._tasks[task.id]
@@ -334,6 +335,10 @@ class Draft:
                 self._by_state.discard(old.state, task.id)
             if task.state not in UNINDEXED:
                 self._by_state.set(task.state, task.id, None)
+        if task.resources != old.resources:
+            self._reserved[task.node_id] = (
+                self.reserved(task.node_id) - old.resources + task.resources
+            )
         if task.released and not old.released:
             self._release_resources(task)
         if task.ending is not old.ending:

@@ -128,10 +128,17 @@ placement = st.builds(
     affinities=st.one_of(st.just(()), st.tuples(affinity)),
 )
 resources = st.builds(
-    lambda cpu, memory, disk: Resources(cpu, memory * MIB, disk * MIB + 1),
+    lambda cpu, memory, disk, assumes: Resources(
+        cpu,
+        memory * MIB,
+        disk * MIB + 1,
+        100 * (assumes and not cpu),
+        64 * MIB * (assumes and not memory),
+    ),
     st.sampled_from([0, 1, 100, 333, 1500]),
     st.sampled_from([0, 1, 64, 300]),
     st.sampled_from([0, 0, 1000]),
+    st.booleans(),
 )
 groups = st.builds(
     lambda count, ports, resources, placement, command, volumes, driver: group(
@@ -388,10 +395,11 @@ def test_placements_match_naive_scheduler_when_tasks_outnumber_nodes(
         capacity = Resources(1000 * (1 + i % 7), (1 + i % 5) * 1024 * MIB, 0)
         machine.do(c.RegisterNode(facts(f"node-{i:02}", capacity=capacity)))
     scheduler = Scheduler()
-    for number, (cpu, memory) in enumerate([(50, 100), (700, 1), (0, 0), (1, 64)]):
+    sizes = [Resources(cpu, mib * MIB) for cpu, mib in [(50, 100), (700, 1), (0, 0), (1, 64)]]
+    for number, size in enumerate([*sizes[:2], Resources(0, 0, 0, 400, 64 * MIB), *sizes[2:]]):
         shape = group(
             count=count,
-            resources=Resources(cpu, memory * MIB, 0),
+            resources=size,
             placement=Placement(policy=policy),
         )
         machine.submit(job(f"job-{number}", {"g": shape}, type=kind))

@@ -130,7 +130,7 @@ class NaiveCluster:
             self.used[node.id],
             node.facts.capacity,
             group.resources,
-            self._unit(group.resources),
+            self._unit(group.resources.expected),
             self.active[node.id],
         )
         number = self.number[node.id]

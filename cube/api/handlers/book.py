@@ -22,6 +22,7 @@ from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
 from cube.model.job import SPECS_BYTES_MAX, CheckType
+from cube.model.levels import resources_for_level
 from cube.model.origin import API
 from cube.model.parsing.tree_text import json_tree
 from cube.model.task import Task
@@ -43,6 +44,7 @@ async def add_book_task(call: Call) -> Reply[Json]:
     await call.catch_up()
     _reject_foreign_name(call.state, spec.name, spec.meta.get(BOOK_ID, ""))
     new_id = JobId(call.api.new_id())
+    spec = resources_for_level(spec, call.state.level)
     command = commands.SubmitJob(spec, new_id, specs_bytes_max=SPECS_BYTES_MAX, origin=API)
     await call.propose(command, data)
     job = call.state.job_named(spec.name)
@@ -133,8 +135,8 @@ def _row(job: Job, row: Task | Unplaced | None) -> Json:
             found["ID"] = row.id if isinstance(row, Task) else row.name
     found |= {
         "Image": group.image,
-        "Cpu": group.resources.cpu_milli / 1000,
-        "Memory": group.resources.memory_bytes,
+        "Cpu": group.resources.expected.cpu_milli / 1000,
+        "Memory": group.resources.expected.memory_bytes,
         "Disk": group.resources.disk_bytes,
         "RestartPolicy": group.restart.policy.value,
         "HealthCheck": next((c.path for c in group.checks if c.type is CheckType.HTTP), ""),

@@ -64,7 +64,7 @@ def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
     """Warn about a target that the tasks cannot exceed, or that rests on the default reservation."""
     if group.autoscale is None:
         return []
-    reserved_milli = group.resources.cpu_milli
+    reserved_milli = group.resources.expected.cpu_milli
     target_milli = reserved_milli * group.autoscale.cpu_permille / 1000
     threshold_milli = target_milli * (100 + TOLERANCE_PERCENT) / 100
     if 0 < group.cpu_max_milli <= threshold_milli:

@@ -18,7 +18,7 @@ from cube.model.job import (
     Protocol,
     UpdatePolicy,
 )
-from cube.model.resources import Resources
+from cube.model.resources import ASSUMED
 
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
@@ -125,7 +125,7 @@ def ingress_job(image: str) -> JobSpec:
         command=("caddy", "run", "--config", f"{DIRECTORY}/{CONFIG_FILE}"),
         env={"HOME": "/tmp", "XDG_CONFIG_HOME": "/tmp", "XDG_DATA_HOME": "/tmp"},
         shutdown_delay_ms=2_000,
-        resources=Resources(cpu_milli=100, memory_bytes=64 << 20),
+        resources=ASSUMED,
         ports={
             "http": PortSpec(target=HTTP_PORT, publish=HTTP_PORT),
             "https": PortSpec(target=HTTPS_PORT, publish=HTTPS_PORT),

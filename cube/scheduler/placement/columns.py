@@ -77,9 +77,21 @@ def _best_of(
     row_capacity = task_capacity(mirror, scores, rows, wanted)
     if scores.demand.policy is PlacementPolicy.BINPACK:
         used = int(np.searchsorted(np.cumsum(row_capacity), wanted)) + 1
+        if _overloads(mirror, scores, rows[:used], row_capacity[:used]):
+            return None  # an overloaded node does not stay the best
         filled = np.repeat(np.arange(len(rows))[:used], row_capacity[:used])[:wanted]
         return rows[filled], keys[filled]
     return _by_levels(mirror, scores, rows, keys, row_capacity, wanted)
+
+
+def _overloads(mirror: Mirror, scores: NodeScores, rows: Ints, counts: Ints) -> bool:
+    """Return True if `counts[i]` more tasks would overload the node in `rows[i]`, for any i."""
+    need = scores.demand.need.expected
+    left = mirror.capacity[:, rows] - mirror.expected[:, rows]
+    return any(
+        amount and (counts * amount > left[kind]).any()
+        for kind, amount in enumerate((need.cpu_milli, need.memory_bytes))
+    )
 
 
 def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
@@ -153,11 +165,11 @@ def _level_keys(
     if demand.policy is PlacementPolicy.ROUNDROBIN:
         cost = np.minimum(mirror.active()[rows][:, None] + level, score.COST_MAX)
     else:
-        need = demand.need
+        need = demand.need.expected
         used = np.stack(
             (
-                mirror.used[0, rows][:, None] + level * need.cpu_milli,
-                mirror.used[1, rows][:, None] + level * need.memory_bytes,
+                mirror.expected[0, rows][:, None] + level * need.cpu_milli,
+                mirror.expected[1, rows][:, None] + level * need.memory_bytes,
             )
         )
         capacity = mirror.capacity[:2, rows][:, :, None]

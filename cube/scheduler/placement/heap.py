@@ -82,8 +82,8 @@ class Rescore:
         base, capacity, rank = self._first[row]
         if taken >= capacity:
             return None
-        node, need = mirror.nodes[row], scores.demand.need
-        used = mirror.used[:, row].tolist()
+        node, need = mirror.nodes[row], scores.demand.need.expected
+        used = mirror.expected[:, row].tolist()
         cost = score.cost(
             scores.demand.policy,
             msgspec.structs.replace(

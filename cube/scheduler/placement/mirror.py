@@ -104,6 +104,8 @@ class Mirror:
         self.accepts: Bools = np.zeros(size, dtype=np.bool_)
         self.capacity: Ints = np.zeros((3, size), dtype=np.int64)
         self.used: Ints = np.zeros((3, size), dtype=np.int64)
+        # `used` decides whether a task fits. This adds the assumed amounts, and decides the cost.
+        self.expected: Ints = np.zeros((3, size), dtype=np.int64)
         # score.BASE raised to each node's CPU utilisation (x) and memory utilisation (y)
         self.x: Floats = np.ones(size, dtype=np.float64)
         self.y: Floats = np.ones(size, dtype=np.float64)
@@ -230,6 +232,7 @@ class Mirror:
         at = np.fromiter(rows, dtype=np.int64, count=len(rows))
         accepted, free = self.accepts[at], self.capacity[:, at] - self.used[:, at]
         _set_amounts(self.used, at, [self._reserved[row] for row in rows])
+        _set_amounts(self.expected, at, [self._reserved[row].expected for row in rows])
         if changed:
             nodes = [self.nodes[row] for row in changed]
             changed_rows = np.fromiter(changed, dtype=np.int64, count=len(changed))
@@ -242,8 +245,8 @@ class Mirror:
             self.capacity_grew = True
 
     def _powers(self, at: Ints) -> None:
-        self.x[at] = power(share(self.used[0, at], self.capacity[0, at]))
-        self.y[at] = power(share(self.used[1, at], self.capacity[1, at]))
+        self.x[at] = power(share(self.expected[0, at], self.capacity[0, at]))
+        self.y[at] = power(share(self.expected[1, at], self.capacity[1, at]))
 
     def _refresh_scans(self, rows: set[int]) -> None:
         for demand in [
@@ -267,19 +270,23 @@ class Mirror:
         The rows must be distinct.
         """
         amounts = (need.cpu_milli, need.memory_bytes, need.disk_bytes)
+        total = need.expected
+        expected = (total.cpu_milli, total.memory_bytes, total.disk_bytes)
         # Handle a single task separately, because most jobs have one task and numpy is slow for
         # scalars.
         if len(rows) == 1:
             row, count = int(rows[0]), int(counts[0])
-            used, capacity = self.used[:, row].tolist(), self.capacity[:, row].tolist()
+            load, capacity = self.expected[:, row].tolist(), self.capacity[:, row].tolist()
             for kind, amount in enumerate(amounts):
-                used[kind] += count * amount
-                self.used[kind, row] = used[kind]
-            self.x[row] = score.power(score.share(used[0], capacity[0]))
-            self.y[row] = score.power(score.share(used[1], capacity[1]))
+                self.used[kind, row] += count * amount
+                load[kind] += count * expected[kind]
+                self.expected[kind, row] = load[kind]
+            self.x[row] = score.power(score.share(load[0], capacity[0]))
+            self.y[row] = score.power(score.share(load[1], capacity[1]))
         else:
             for kind, amount in enumerate(amounts):
                 self.used[kind, rows] += counts * amount
+                self.expected[kind, rows] += counts * expected[kind]
             self._powers(rows)
         if self._active is not None:
             self._active[rows] += counts
@@ -296,6 +303,7 @@ class Mirror:
             change = np.zeros((3, len(known)), dtype=np.int64)
             _set_amounts(change, np.arange(len(known)), list(known.values()))
             self.used[:, rows] += sign * change
+            self.expected[:, rows] += sign * change
             self._powers(rows)
             self._touched.extend(known)
         self.kept = room
@@ -367,10 +375,9 @@ class Mirror:
         result = self._scans.get(demand)
         if result is None:
             mask = self.suited(demand.selector)
-            cpu = power(share(np.full(len(self.ids), demand.need.cpu_milli), self.capacity[0]))
-            memory = power(
-                share(np.full(len(self.ids), demand.need.memory_bytes), self.capacity[1])
-            )
+            need = demand.need.expected
+            cpu = power(share(np.full(len(self.ids), need.cpu_milli), self.capacity[0]))
+            memory = power(share(np.full(len(self.ids), need.memory_bytes), self.capacity[1]))
             # Scale marginal costs by the largest cost that an empty node would have, so that small
             # and large tasks are scored with the same precision.
             grown = (cpu - 1.0) + (memory - 1.0)
@@ -402,8 +409,9 @@ class Mirror:
         if demand.policy is PlacementPolicy.ROUNDROBIN:
             cost = np.minimum(self.active()[at], score.COST_MAX)
         else:
+            load = self.expected[:, at]
             cost = policy_cost(
-                demand, scan.unit, used, capacity, lambda: (self.x[at], self.y[at]), grown
+                demand, scan.unit, load, capacity, lambda: (self.x[at], self.y[at]), grown
             )
         scan.cost[at] = np.where(fits, cost, NO_PLACE)
 

@@ -207,7 +207,7 @@ class Balance:
     def _use(self, node: Node) -> float:
         known = self._use_of.get(node.id)
         if known is None:
-            used, capacity = self._used[node.id], node.facts.capacity
+            used, capacity = self._used[node.id].expected, node.facts.capacity
             known = score.share(used.cpu_milli, capacity.cpu_milli)
             known += score.share(used.memory_bytes, capacity.memory_bytes)
             self._use_of[node.id] = known
@@ -232,7 +232,7 @@ class Balance:
         before, after = group.on_node[source.id], group.on_node.get(node.id, 0)
         in_zones = zones.gain(source.id, node.id)
         on_nodes = 2 * (before - after - 1)
-        use, least = self._use_gain(group.spec.resources, source, node)
+        use, least = self._use_gain(group.spec.resources.expected, source, node)
         for gain in (*in_zones, on_nodes):
             if gain < 0:
                 return None
@@ -247,7 +247,7 @@ class Balance:
             amount = getattr(need, kind)
             for endpoint, sign in ((source, -1), (node, 1)):
                 capacity = getattr(endpoint.facts.capacity, kind)
-                used = getattr(self._used[endpoint.id], kind)
+                used = getattr(self._used[endpoint.id].expected, kind)
                 before, after = (
                     score.share(used, capacity),
                     score.share(used + sign * amount, capacity),

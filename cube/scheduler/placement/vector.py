@@ -54,19 +54,26 @@ def policy_cost(
 ) -> Ints:
     """Compute score.cost for an array of nodes.
 
+    `used` includes the assumed amounts.
     `powers()` and `growth` are (CPU, memory) pairs of precomputed score.power values. `powers()` is
     for the nodes' current utilisation, and `growth` is for the utilisation that the task adds.
     """
-    shape = used[0].shape
+    shape, need = used[0].shape, demand.need.expected
 
     def shares() -> tuple[Floats, Floats]:
         return share(used[0], capacity[0]), share(used[1], capacity[1])
 
     def more() -> tuple[Floats, Floats]:
-        cpu = share(np.full(shape, demand.need.cpu_milli), capacity[0])
-        return cpu, share(np.full(shape, demand.need.memory_bytes), capacity[1])
+        cpu = share(np.full(shape, need.cpu_milli), capacity[0])
+        return cpu, share(np.full(shape, need.memory_bytes), capacity[1])
 
     load = score.Load(shares, more, powers, lambda: growth)
     raw = score.formula(demand.policy, load, unit)
+    peak = np.zeros(shape)
+    for kind, amount in enumerate((need.cpu_milli, need.memory_bytes)):
+        if amount:
+            limit = np.where(capacity[kind] > 0, capacity[kind], np.inf)
+            peak = np.maximum(peak, (used[kind] + amount) / limit)
+    raw = np.where(peak > 1.0, score.OVERLOAD_COST + peak * score.OVERLOAD_UNITS, raw)
     clipped: Ints = np.minimum(raw, float(score.COST_MAX)).astype(np.int64)
     return clipped

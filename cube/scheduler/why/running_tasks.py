@@ -278,7 +278,7 @@ def _hints(name: str, group: GroupSpec | None, limit_bytes: int) -> tuple[str, .
         return ()
     path = f"groups.{name}.resources"
     if not limit_bytes:
-        reserved = exact_size(group.resources.memory_bytes)
+        reserved = exact_size(group.resources.expected.memory_bytes)
         return (
             f'in the job file, set {path}.memory to what it needs (now "{reserved}"): '
             "it then gets a node that has as much",

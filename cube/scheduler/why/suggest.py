@@ -473,14 +473,13 @@ class _Search:
         )
         if not filters.fits(self.context, Node(id=facts.id, name=facts.name, facts=facts)):
             return
-        parts = [
-            f"{format_cores(size.cpu_milli)} cores",
-            f"{exact_size(size.memory_bytes)} of memory",
-        ]
+        parts = [f"{format_cores(size.cpu_milli)} cores"] if size.cpu_milli else []
+        parts += [f"{exact_size(size.memory_bytes)} of memory"] if size.memory_bytes else []
         parts += [f"{exact_size(size.disk_bytes)} of disk"] if size.disk_bytes else []
-        free = f"{', '.join(parts[:-1])} and {parts[-1]} free"
+        amounts = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
+        free = f" with {amounts} free" if parts else ""
         flags = "".join(f" --label {key}={value}" for key, value in sorted(labels.items()))
-        description = f"add a node with {free}: cube agent --join HOST:PORT{flags}"
+        description = f"add a node{free}: cube agent --join HOST:PORT{flags}"
         yield Remedy(c.RegisterNode(facts), description, (ADD, 0))
 
     # Capacity calculations

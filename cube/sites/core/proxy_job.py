@@ -10,7 +10,7 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
-from cube.model.levels import NAMES_SHOWN_MAX
+from cube.model.levels import NAMES_SHOWN_MAX, resources_for_level
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.ingress import (
     HTTP_PORT,
@@ -40,14 +40,14 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     """
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
-        return _replacement(job, image, new_id)
+        return _replacement(job, _standard_spec(state), new_id)
     if not owners(state.jobs):
         is_over = job is not None and is_unmodified(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
     if job is None and _is_unreachable(state):
         return None
     if job is None:
-        return SubmitJob(ingress_job(image), new_id, 0, SPECS_BYTES_MAX)
+        return SubmitJob(_standard_spec(state), new_id, 0, SPECS_BYTES_MAX)
     if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
@@ -59,7 +59,11 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     return SubmitJob(spec, new_id, job.version, SPECS_BYTES_MAX)
 
 
-def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob | None:
+def _standard_spec(state: ClusterState) -> JobSpec:
+    return resources_for_level(ingress_job(state.settings.ingress.source), state.level)
+
+
+def _replacement(job: Job, standard: JobSpec, new_id: JobId) -> SubmitJob | DeleteJob | None:
     """Return the command that replaces an untrusted proxy job.
 
     Nodes do not give the sites' private keys to such a job.
@@ -67,11 +71,11 @@ def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob |
     if job.spec.type is not JobType.SYSTEM:
         # delete the job first, because a job's type cannot be changed
         return DeleteJob(INGRESS_JOB)
-    if job.stopped or job.spec == ingress_job(image):
+    if job.stopped or job.spec == standard:
         # If the untrusted job already has the standard spec, a deployer must have pushed its image.
         # Resubmitting would not help, so an operator must intervene.
         return None
-    return SubmitJob(ingress_job(image), new_id, job.version, SPECS_BYTES_MAX)
+    return SubmitJob(standard, new_id, job.version, SPECS_BYTES_MAX)
 
 
 def is_unmodified(job: Job) -> bool:

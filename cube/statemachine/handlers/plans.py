@@ -128,6 +128,8 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     if old_group.checks != new_group.checks:
         health_at_ms = draft.now_ms
     after = msgspec.structs.replace(task, version=version, health=health, health_at_ms=health_at_ms)
+    if old_group.resources != new_group.resources and not task.released:
+        after = msgspec.structs.replace(after, resources=new_group.resources)
     draft.put_task(after, "version")
 
 

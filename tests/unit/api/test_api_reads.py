@@ -64,7 +64,7 @@ async def test_task_node_and_job_responses_have_the_documented_fields() -> None:
             "joined_at", "last_seen_at",
         } <= set(node)  # fmt: skip
         assert node["capacity"] == {"cpu": 4.0, "memory": 8 << 30, "disk": 100 << 30}
-        assert node["reserved"]["cpu"] == 0.1 and node["tasks"] == 1 and node["role"] == "leader"
+        assert node["reserved"]["cpu"] == 0 and node["tasks"] == 1 and node["role"] == "leader"
         assert node["used"] == {"cpu": 1.0, "memory": 2 << 30, "disk": 10 << 30}
         job: Json = await api.get("/v1/jobs/shop")
         assert set(job) == {

@@ -67,7 +67,7 @@ def test_example_compose_file_converts_without_access_to_local_files() -> None:
     assert found.spec.groups["web"].depends_on == ("db",)
     assert found.spec.groups["web"].env == {"GREETING": "hello"}
     assert found.spec.groups["db"].mounts[0].source == "blog_blog-db"
-    assert found.spec.groups["db"].resources.memory_bytes == 32 << 20
+    assert found.spec.groups["db"].resources.assumed_memory_bytes == 32 << 20
 
 
 if __name__ == "__main__":

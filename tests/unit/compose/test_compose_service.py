@@ -267,9 +267,9 @@ def test_memory_and_cpu_keys_map_to_reservations_and_limits() -> None:
     def resources(**tree: Any) -> tuple[int, int, int, int]:
         found = service(tree)
         return (
-            found.resources.memory_bytes >> 20,
+            found.resources.expected.memory_bytes >> 20,
             found.memory_max_bytes >> 20,
-            found.resources.cpu_milli,
+            found.resources.expected.cpu_milli,
             found.cpu_max_milli,
         )
 
@@ -324,7 +324,7 @@ def test_settings_in_the_cube_extension_take_precedence_over_standard_compose_ke
     )
     assert group.env["A"] == "1"
     assert group.env["B"] == "3"
-    assert group.resources.memory_bytes == 64 << 20
+    assert group.resources.assumed_memory_bytes == 64 << 20
     assert group.resources.disk_bytes == 1 << 30
     assert (group.ports["80"].target, group.ports["80"].host) == (80, 8080)
     job = composed({"services": {"a": {"command": "x", "x-cube": {"driver": "process"}}},

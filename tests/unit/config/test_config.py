@@ -11,12 +11,11 @@ from hypothesis import given, settings
 
 from cube.config import Config, LogLevel, Switch, build, load, parse_address
 from cube.config.load import SECTIONS, keys_of
-from cube.config.settings import BindSection, RaftSection
+from cube.config.settings import BindSection, RaftSection, ReservedSection
 from cube.model.cluster import ClusterSettings
 from cube.model.errors import BadConfig
 from cube.model.job import PlacementPolicy
 from cube.model.paths import default_data_dir
-from cube.model.resources import Resources
 from cube.raft.settings import RaftSettings
 from tests.support.examples import examples
 
@@ -106,7 +105,7 @@ def test_environment_variables_can_set_values_of_every_type() -> None:
     assert config.cluster.join == ("10.0.0.1:7700", "10.0.0.2:8800")
     assert config.node.labels == {"zone": "a", "disk": "ssd"}
     assert config.node.cpu_milli == 1_500
-    assert config.node.reserved == Resources(memory_bytes=256 << 20)
+    assert config.node.reserved == ReservedSection(memory_bytes=256 << 20)
     assert config.cluster.node_grace_ms == 7_000
     assert config.gossip.suspicion_mult == 2.5
     assert (config.drivers.docker.enabled, config.drivers.process.enabled) == (

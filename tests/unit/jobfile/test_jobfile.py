@@ -63,7 +63,7 @@ def test_minimal_service_job_gets_default_settings() -> None:
     group = spec.groups["web"]
     assert (spec.name, spec.type, spec.priority) == ("shop", JobType.SERVICE, 50)
     assert (group.count, group.driver) == (1, DriverName.DOCKER)
-    assert group.resources == Resources(cpu_milli=100, memory_bytes=64 << 20, disk_bytes=0)
+    assert group.resources == Resources(assumed_cpu_milli=100, assumed_memory_bytes=64 << 20)
     assert (group.cpu_max_milli, group.memory_max_bytes, group.pids) == (0, 0, 1024)
     assert (group.stop_signal, group.stop_timeout_ms, group.shutdown_delay_ms) == (
         "", 10_000, 0,

@@ -99,7 +99,7 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
         ("", "type", "`service`, `batch`, `system`, `cron`", REQUIRED),
         ("cron", "timezone", "text", '"UTC"'),
         ("groups.X", "command", "list of texts", ""),
-        ("groups.X.resources", "memory", "size", '"64MiB"'),
+        ("groups.X.resources", "disk", "size", "0"),
         ("groups.X.resources", "cpu_max", "cores", ""),
         ("groups.X.checks[]", "interval", "duration from 100ms", '"10s"'),
         ("groups.X.checks[]", "command", "list of texts", REQUIRED),

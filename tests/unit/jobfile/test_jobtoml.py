@@ -51,7 +51,7 @@ def test_written_job_file_omits_defaults_and_uses_units() -> None:
     assert job_toml(spec) == (
         'name = "a"\ntype = "service"\n\n[groups.b]\nimage = "x"\nstop_timeout = "90s"\n'
         '[groups.b.env]\ndelay = "10"\nmemory = "5"\n"A-B.c" = "q\\"\\u007f\\n"\n'
-        '[groups.b.resources]\nmemory = "128MiB"\n[groups.b.ports.http]\ntarget = 80\n'
+        '[groups.b.resources]\ncpu = 0.1\nmemory = "128MiB"\n[groups.b.ports.http]\ntarget = 80\n'
         '[[groups.b.mounts]]\ntype = "tmpfs"\ntarget = "/t"\n'
     )
     assert parse_toml(job_toml(spec).encode()) == spec

@@ -75,7 +75,7 @@ def test_job_file_that_would_undo_edits_made_with_the_update_command_produces_wa
         "groups.web.env.LOG: was changed by cube update; this version has another value",
         "groups.web.env.NEW: was set by cube update; this version does not have it",
         "groups.web.image: was set to nginx:1.28 by cube update; this version has nginx:1.27",
-        "groups.web.resources.memory: was set to 1GiB by cube update; this version has 64MiB",
+        "groups.web.resources.memory: was set by cube update; this version does not have it",
     ]
     assert reverted_edits((), current, SHOP) == []
 

@@ -92,7 +92,9 @@ def test_restart_policy_in_single_task_json_sets_job_type_and_restart_condition(
 def test_minimal_single_task_json_gets_a_default_name_and_resources() -> None:
     spec = book_task({"ID": "7", "Image": "i", "Cpu": 0, "Memory": 0, "Disk": 0, "State": 0})
     assert spec.name == "task-7"
-    assert spec.groups[GROUP].resources == Resources(100, 64 << 20, 0)
+    assert spec.groups[GROUP].resources == Resources(
+        assumed_cpu_milli=100, assumed_memory_bytes=64 << 20
+    )
     spec = book_task({"Name": "x", "Image": "i", "ExposedPorts": {"53/udp": {}, "80": {}}})
     assert spec.groups[GROUP].ports == {
         "53-udp": PortSpec(53, 0, Protocol.UDP, any_host=True),
@@ -171,9 +173,8 @@ def test_run_command_without_an_image_builds_a_process_job() -> None:
 def test_resource_options_of_run_command_set_reservations_and_limits() -> None:
     def resources(**given: str | None) -> tuple[int, int, int]:
         group = simple_job(command=["x"], resources=given).groups[GROUP]
-        return (
-            group.resources.cpu_milli, group.resources.memory_bytes >> 20, group.memory_max_bytes >> 20
-        )  # fmt: skip
+        expected = group.resources.expected
+        return expected.cpu_milli, expected.memory_bytes >> 20, group.memory_max_bytes >> 20
 
     assert resources(memory=None, memory_max=None, cpu=None) == (100, 64, 0)
     assert resources(memory="256MiB", cpu="0.5") == (500, 256, 0), "what is reserved is no limit"

@@ -124,7 +124,7 @@ def _home_for(state: ClusterState, name: str) -> Node:
         key=lambda one: (
             -related[one.id],
             -unused[one.id],
-            -state.free(one).memory_bytes,
+            -state.free(one).expected.memory_bytes,
             one.name,
         ),
     )

@@ -58,9 +58,9 @@ from cube.model.views.volumes import TakeoverView
     "-p", "--publish", multiple=True, metavar="HOST:TARGET", help="Publish a port: 8080:80."
 )
 @click.option("-e", "--env", multiple=True, metavar="K=V", help="An environment variable.")
-@click.option("--memory", metavar="SIZE", help="Memory to reserve (64MiB); not a limit.")
+@click.option("--memory", metavar="SIZE", help="Memory to reserve; not a limit.")
 @click.option("--memory-max", metavar="SIZE", help="Memory limit; none without it.")
-@click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5 (0.1).")
+@click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5.")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
 @click.option("-y", "--yes", is_flag=True, help="Replace a job or take over data without asking.")

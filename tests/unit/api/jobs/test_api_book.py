@@ -104,7 +104,7 @@ async def test_legacy_api_returns_nodes_and_stats_with_their_original_field_name
         api.world.running(job_spec())
         nodes = _list(await api.get("/nodes"))
         assert [(node["Name"], node["TaskCount"]) for node in nodes] == [("n1", 1), ("n2", 0)]
-        assert nodes[0]["Memory"] == 8 << 30 and nodes[0]["MemoryAllocated"] == 64 << 20
+        assert nodes[0]["Memory"] == 8 << 30 and nodes[0]["MemoryAllocated"] == 0
         stats: Json = await api.get("/stats")
         assert stats["MemStats"]["MemTotal"] == 8 << 20 and stats["TaskCount"] == 1
 

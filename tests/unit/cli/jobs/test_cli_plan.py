@@ -52,6 +52,7 @@ async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -
             "  + groups.web.driver               process",
             "  + groups.web.ports.http.host      0",
             "  + groups.web.ports.http.protocol  tcp",
+            "  + groups.web.resources.memory     64MiB",
             "  + groups.web.shutdown_delay       2s",
             "  + name                            shop",
             "  + type                            service",
@@ -72,7 +73,7 @@ async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_f
     tmp_path: Path,
 ) -> None:
     world = World()
-    world.running(job_spec("shop", web={"command": ["true"], "count": 2}))
+    world.running(job_spec("shop", web={"count": 2, "resources": {"memory": "64MiB"}}))
     async with served(world) as api:
         code, out, _ = await cube(api, "plan", shop(tmp_path, 1, "yes", "128MiB"))
         assert code == 1
@@ -98,7 +99,7 @@ async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_f
         code, _, err = await cube(api, *line, "--detach")
         assert (code, "at version 2" in err) == (5, True)
         world.do(c.DeleteJob("shop"))
-        world.running(job_spec("shop", web={"command": ["true"], "count": 2}))
+        world.running(job_spec("shop", web={"count": 2, "resources": {"memory": "64MiB"}}))
         code, out, _ = await cube(api, "plan", shop(tmp_path))
         assert (code, out) == (
             0,
