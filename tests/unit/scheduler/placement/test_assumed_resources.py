@@ -85,3 +85,21 @@ def test_new_reservation_that_equals_the_assumed_amount_is_rolled_out_only_if_it
     run(cluster, idle("web", count))
     assert len(run(cluster, idle("web", count, resources={"cpu": 0.1}))) == count
     assert cluster.state.reserved[cluster.node("a")].cpu_milli == reserved_milli
+
+
+@pytest.mark.parametrize(("type_", "keys"), [("batch", {}), ("service", {"one_shot": True})])
+def test_completed_task_from_an_older_release_does_not_run_again_when_its_file_does(
+    type_: str, keys: dict[str, object]
+) -> None:
+    cluster = small("a")
+    spec = job_spec("work", type_, g={"ports": {}, **keys}, other={})
+    cluster.submit(resources_for_level(spec, 4))
+    cluster.settle()
+    cluster.report(
+        cluster.live("work")[0], "completed", exit_code=0, reason="exited", released=True
+    )
+    cluster.settle()
+    before = set(cluster.state.tasks)
+    cluster.submit(spec)
+    cluster.settle()
+    assert set(cluster.state.tasks) == before
