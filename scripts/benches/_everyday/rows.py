@@ -1,0 +1,263 @@
+"""The measurements. Each row deploys what it needs, so any of them can run alone."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+from benches._everyday.lab import growth, run, wait_until
+from benches._everyday.systems import CUBE, FRONT_PORT, REPLICAS, SHOP_PORT, SITE, Cube
+from benches._everyday.trial import Trial, failure_times, parse_attempts, percentile_ms
+
+from tests.faults.networked import ask
+
+IDLE_S = 15
+RECOVERED_AFTER_S = 4  # without a failed request
+
+
+def _new_version() -> str:
+    return f"v{time.monotonic_ns()}"
+
+
+def _ask_shop_version(trial: Trial) -> str:
+    with trial.lab.network.dial(trial.lab.last.address, SHOP_PORT, 0.1) as connection:
+        return ask(connection, is_last=True)[0].partition(" ")[0]
+
+
+def first_deploy(trial: Trial) -> None:
+    if "shop" in trial.system.deployed:
+        trial.system.do("remove")
+    trial.system.write_project("shop")
+    trial.time_command(
+        "first deploy", "build", "shop", first_answer=lambda: _ask_shop_version(trial) == "v0"
+    )
+    trial.system.deployed.add("shop")
+
+
+def unchanged_deploy(trial: Trial) -> None:
+    trial.system.ensure_deployed("shop")
+    for _ in range(3):
+        trial.time_command("deploy without a change", "up", "shop")
+
+
+def one_line_change(trial: Trial) -> None:
+    """Rebuild and redeploy one service. Its downtime is the gap before the first new answer."""
+    trial.system.ensure_deployed("shop")
+    label, version = "one-line change, --build", _new_version()
+    trial.system.write_project("shop", version)
+    answered_s = [time.monotonic()]
+
+    def is_new() -> bool:
+        found = _ask_shop_version(trial)
+        answered_s.append(time.monotonic())
+        return found == version
+
+    trial.time_command(label, "build", "shop", new_answer=is_new)
+    trial.record(f"{label}: downtime (s)", answered_s[-1] - answered_s[-2])
+
+
+def remove_project(trial: Trial) -> None:
+    trial.system.ensure_deployed("shop")
+    trial.time_command("remove 5 services", "remove")
+    trial.system.deployed.remove("shop")
+
+
+def first_request(trial: Trial) -> None:
+    """Time two requests, each with its lookup, from one container to another on the same host.
+
+    Emptying both neighbour caches makes the containers strangers again, so that it can be repeated.
+    """
+    trial.system.ensure_deployed("fleet")
+    probe = trial.probe_command("once")
+    for _ in range(5):
+        for pid in map(trial.system.find_pid, ("client", "front")):
+            trial.lab.last.run(f"nsenter -t {pid} -n ip neigh flush all")
+        attempts = parse_attempts(trial.lab.last.run(f"{probe}; {probe}"))
+        assert not failure_times(attempts), "a request failed"
+        for which, attempt in zip(("first", "second"), attempts, strict=True):
+            trial.record(f"{which} request on the same host (ms)", 1000 * attempt.duration_s)
+
+
+def exec_command(trial: Trial) -> None:
+    trial.system.ensure_deployed("fleet")
+    for _ in range(7):
+        trial.time_command("exec true", "exec")
+
+
+def one_off_run(trial: Trial) -> None:
+    trial.system.ensure_deployed("fleet")
+    for _ in range(3):
+        trial.time_command("one-off run", "run")
+
+
+def _write_logs(trial: Trial, burst_lines: int, spaced_lines: int) -> None:
+    host, find_pid = trial.lab.last, trial.system.find_pid
+    host.run(f"seq -f 'GET /orders/%.0f 200 1ms' {burst_lines} >/proc/{find_pid('client')}/fd/1")
+    # A real log has pauses between its lines. To save hours, write that one into the engine's file.
+    container = re.findall(r"[0-9a-f]{64}", host.run(f"cat /proc/{find_pid('front')}/cgroup"))[0]
+    now_s = time.time()
+    with (host.home / f"docker/containers/{container}/{container}-json.log").open("a") as file:
+        for number in range(spaced_lines, 0, -1):
+            at = f"{datetime.fromtimestamp(now_s - number / 10, UTC):%FT%T.%fZ}"
+            entry = {"log": f"GET /orders/{number} 200 1ms\n", "stream": "stdout", "time": at}
+            print(json.dumps(entry), file=file)
+    host.run("sync -f /var/lib")
+
+
+def read_logs(trial: Trial) -> None:
+    trial.system.ensure_deployed("fleet")
+    burst_lines, spaced_lines = trial.sizes.log_lines, trial.sizes.log_lines // 10
+    if not trial.has_logs:
+        trial.has_logs = True
+        _write_logs(trial, burst_lines, spaced_lines)
+    with trial.probing("dns") as attempts:
+        for service, count, how in (
+            ("client", burst_lines, "at once"),
+            ("front", spaced_lines, "0.1 s apart"),
+        ):
+            output = trial.time_command(f"read {count:,} log lines written {how}", "logs", service)
+            found = output.count("/orders/")
+            assert found == count, f"read {found} of {count} lines"
+    trial.record("DNS while logs are read: p99 (ms)", percentile_ms(attempts(), 99))
+
+
+def dns_lookups(trial: Trial) -> None:
+    trial.system.ensure_deployed("fleet")
+    for _ in range(3):
+        with trial.probing("flood") as attempts:
+            time.sleep(0.7)
+        made = attempts()
+        assert not failure_times(made), "a lookup failed"
+        trial.record(
+            "DNS, one client (lookups/s)", len(made) / (made[-1].start_s - made[0].start_s)
+        )
+        trial.record("DNS: median (ms)", percentile_ms(made, 50))
+        trial.record("DNS: p99 (ms)", percentile_ms(made, 99))
+
+
+def http_throughput(trial: Trial) -> None:
+    lab = trial.lab
+    if len(lab.hosts) > 1:  # without IPVS and kernel WireGuard, no cluster shows its real speed
+        return
+    trial.system.ensure_deployed("fleet")
+    pid, wrk = trial.system.find_pid("front"), "wrk -t1 -c16 -d1"
+    published, hosts = f"http://{lab.last.address}:{FRONT_PORT}", lab.directory / "hosts"
+    hosts.write_text(f"{lab.last.address} {SITE}\n")
+
+    def run_outside(script: str) -> str:
+        with lab.network.outside():
+            return run("unshare", "-m", "sh", "-ec", f"mount --bind {hosts} /etc/hosts; {script}")
+
+    wait_until(lambda: run_outside(f"curl -fsk https://{SITE}"))
+    loads: list[tuple[str, Callable[[str], str], str]] = [
+        ("inside the container", lab.last.run, f"nsenter -t {pid} -n {wrk} http://127.0.0.1"),
+        ("published port", run_outside, f"{wrk} {published}"),
+        (
+            "published port, new connections",
+            run_outside,
+            f"{wrk} -H 'Connection: close' {published}",
+        ),
+        ("site with TLS", run_outside, f"{wrk} https://{SITE}"),
+    ]
+    for label, runner, script in 3 * loads:
+        output = runner(script)
+        assert "Non-2xx" not in output, output
+        [rate] = re.findall(r"Requests/sec: +(\S+)", output)
+        trial.record(f"HTTP, {label} (requests/s)", float(rate))
+
+
+def rolling_update(trial: Trial) -> None:
+    system, label, version = trial.system, f"update {REPLICAS} replicas", _new_version()
+    system.ensure_deployed("fleet")
+    system.write_project("fleet", version)
+    with trial.probing("http") as attempts:
+        trial.time_command(
+            label, "up", "fleet", all_replaced=lambda: system.count_replicas(version) == REPLICAS
+        )
+    trial.record(f"{label}: failed requests, at 50 a second", len(failure_times(attempts())))
+
+
+def scale_up(trial: Trial) -> None:
+    system, count = trial.system, trial.sizes.scaled_replicas
+    system.ensure_deployed("fleet")
+    label = f"scale from {REPLICAS} to {count}"
+    with trial.probing("dns") as attempts:
+        trial.time_command(
+            label, "scale", count, all_started=lambda: system.count_replicas() == count
+        )
+    trial.record("DNS while scaling: p99 (ms)", percentile_ms(attempts(), 99))
+
+
+def idle_usage(trial: Trial) -> None:
+    lab, count = trial.lab, trial.sizes.idle_containers
+    trial.system.ensure_deployed("fleet", count - 2)  # plus the client and the front
+    time.sleep(3)
+    cpu_s, written_kib = lab.cpu_s(), lab.written_kib()
+    time.sleep(IDLE_S)
+    for label, by_program in {
+        "CPU (% of a core)": growth(cpu_s, lab.cpu_s(), 100 / IDLE_S),
+        "disk writes (KiB a second)": growth(written_kib, lab.written_kib(), 1 / IDLE_S),
+        "memory (MiB, PSS)": growth(defaultdict(float), lab.memory_mib()),
+    }.items():
+        trial.record(f"idle with {count} containers, all hosts: {label}", sum(by_program.values()))
+        trial.details[f"idle: {label}"].append(by_program)
+
+
+def restart_agent(trial: Trial) -> None:
+    system, host, label = trial.system, trial.lab.last, "agent stopped and started"
+    if not isinstance(system, Cube):  # by default, stopping dockerd stops its containers
+        return
+    system.ensure_deployed("fleet", system.count_replicas() or REPLICAS)
+    with trial.probing("dns") as attempts:
+        host.run(f"kill {host.find_pids(f'{CUBE} agent')[0]}")
+        wait_until(lambda: not host.find_pids(f"{CUBE} agent"), 0.02)
+        system.start_agent(host)
+        wait_until(lambda: not failure_times(attempts()[-50:]))
+    trial.record(f"{label}: failed lookups, at 50 a second", len(failure_times(attempts())))
+    trial.record(f"{label}: DNS p99 (ms)", percentile_ms(attempts(), 99))
+
+
+def kill_host(trial: Trial) -> None:
+    """Cut the power of the first host, which founded the cluster and so normally leads it."""
+    lab = trial.lab
+    if len(lab.hosts) < 3:  # also true after this row, so it is never repeated
+        return
+    trial.system.ensure_deployed("fleet")
+    assert lab.first.find_pids("server 80 replica"), "the host has no replica to lose"
+    with trial.probing("http") as attempts:
+        lab.network.set_plugged(1, False)
+        start_s = time.monotonic()
+        lab.hosts.pop(0).kill()
+
+        def last_failure_s() -> float:
+            return max([start_s, *failure_times(attempts())])
+
+        wait_until(lambda: trial.system.count_replicas() >= REPLICAS)
+        trial.record("host killed: replacements started (s)", time.monotonic() - start_s)
+        wait_until(lambda: time.monotonic() - last_failure_s() > RECOVERED_AFTER_S, 0.5)
+    trial.record("host killed: last failed request (s)", last_failure_s() - start_s)
+    trial.record("host killed: failed requests, at 50 a second", len(failure_times(attempts())))
+
+
+# Rows run in this order.
+ROWS: dict[str, Callable[[Trial], None]] = {
+    "deploy": first_deploy,
+    "noop": unchanged_deploy,
+    "change": one_line_change,
+    "remove": remove_project,
+    "first": first_request,
+    "exec": exec_command,
+    "run": one_off_run,
+    "logs": read_logs,
+    "dns": dns_lookups,
+    "http": http_throughput,
+    "rolling": rolling_update,
+    "scale": scale_up,
+    "idle": idle_usage,
+    "restart": restart_agent,
+    "kill": kill_host,
+}
