@@ -334,7 +334,7 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
             method, path, *body = step
             path = path.replace("{made}", created_id)
             body = [{**one, "code": created_id} if "code" in one else one for one in body]
-            reads = method == "GET" or path.partition("?")[0].endswith(("/plan", "/takeover"))
+            reads = method == "GET" or path.partition("?")[0].endswith(("/plan", "/prepare"))
             api.cluster.behind = beginning if is_behind and not reads else None
             if path.endswith("/move?node=n2"):  # a move asks its target for the free space
                 second = await stack.enter_async_context(served(world, "n2"))
