@@ -508,6 +508,18 @@ class DriverContract:
             await rig.driver.execute(launch.task_id, 1, rig.argv_that_prints("x", 0), 1000)
         assert failed.value.code == "not_running"
 
+    async def test_exec_fails_once_the_task_that_ran_one_has_stopped(self, rig: Rig) -> None:
+        launch, argv = rig.launch(new_task_id()), rig.argv_that_prints("x", 0)
+        await self._prepare_and_start(rig, launch)
+        for _ in range(2):
+            assert (await rig.driver.execute(launch.task_id, 1, argv, 30_000)).exit_code == 0
+        with pytest.raises(DriverFailed) as other_attempt:
+            await rig.driver.execute(launch.task_id, 2, argv, 30_000)
+        await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
+        with pytest.raises(DriverFailed) as stopped:
+            await rig.driver.execute(launch.task_id, 1, argv, 30_000)
+        assert other_attempt.value.code == stopped.value.code == "not_running"
+
     async def test_stats_are_available_only_while_task_is_running(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)

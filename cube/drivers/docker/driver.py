@@ -24,7 +24,7 @@ from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.events import EventStream, report_if_crashed
-from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_over
+from cube.drivers.docker.exec import Commands, Prepared, kill_leftovers, left_over
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.footprints import Footprints
 from cube.drivers.docker.health import ContainerStatus, container_status
@@ -148,6 +148,7 @@ class DockerDriver:
         # `_is_listed` is set, because only this driver creates the containers.
         self._attempts = self._labels.attempts
         self._is_listed = False
+        self._commands = Commands(self._labels)
         self._starting: set[Identity] = set()
         self._locks: weakref.WeakValueDictionary[TaskId, asyncio.Lock] = (
             weakref.WeakValueDictionary()
@@ -360,6 +361,7 @@ class DockerDriver:
                 self._starting.discard(identity)
                 self._parent_group.update_soon()
             self._forget_reported(launch.task_id)
+            self._commands.forget(launch.task_id)
             self._reported[identity] = container_status(seen)
             self._attempts[launch.task_id] = launch.attempt
         return seen
@@ -509,6 +511,7 @@ class DockerDriver:
                 raise
             self._files.remove(task_id)
             self._guards.release(task_id)
+            self._commands.forget(task_id)
             self._confinement.forget(task_id)
             self._networks.sweep_soon()
             if not keep_logs:
@@ -566,7 +569,7 @@ class DockerDriver:
     async def run_hook(
         self, task_id: TaskId, attempt: int, hook: Hook, timeout_ms: int
     ) -> ExecResult:
-        return await execute(self._engine, self._labels, task_id, attempt, hook, timeout_ms)
+        return await self._commands.run(self._engine, task_id, attempt, hook, timeout_ms)
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
         now_ms = self._clock.now_ms()

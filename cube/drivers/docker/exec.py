@@ -66,40 +66,54 @@ class Prepared(msgspec.Struct, frozen=True):
     exec_id: str
 
 
-async def execute(
-    engine: Engine,
-    node_labels: NodeLabels,
-    task_id: TaskId,
-    attempt: int,
-    hook: Hook,
-    timeout_ms: int,
-) -> ExecResult:
-    """Run a hook or a plain command in the attempt.
+class Commands:
+    """Runs hooks and health checks in the containers of one node."""
 
-    The timeout starts when the exec is created, and excludes the time for which the container is
-    frozen.
-    """
+    def __init__(self, node_labels: NodeLabels) -> None:
+        self._labels = node_labels
+        # The attempt and the container of each task's last command. Inspecting the container for
+        # every health check would cost a sixth of an otherwise idle agent's CPU time.
+        self._containers: dict[TaskId, tuple[int, str]] = {}
 
-    def prepare(client: Client) -> Prepared:
-        inspected = containers.running(client, node_labels, task_id, attempt)
-        created: Any = client.exec_create(
-            inspected["Id"],
-            list(hook.command),
-            user=hook.user,
-            privileged=hook.privileged,
-            workdir=hook.working_dir or None,
-            environment=hook.env or None,
-            detach_keys=DETACH_KEYS,
-        )
-        engine.commands.add(created["Id"])
-        return Prepared(inspected["Id"], created["Id"])
+    async def run(
+        self, engine: Engine, task_id: TaskId, attempt: int, hook: Hook, timeout_ms: int
+    ) -> ExecResult:
+        """Run a hook or a plain command in the attempt.
 
-    prepared = await engine.call(prepare)
-    try:
-        async with engine.stream_slot():
-            return await _run_with_deadline(engine, prepared, timeout_ms)
-    finally:
-        engine.commands.discard(prepared.exec_id)
+        The timeout starts when the exec is created, and excludes the time for which the container
+        is frozen.
+        """
+
+        def create(client: Client, container_id: str) -> Prepared:
+            created: Any = client.exec_create(
+                container_id,
+                list(hook.command),
+                user=hook.user,
+                privileged=hook.privileged,
+                workdir=hook.working_dir or None,
+                environment=hook.env or None,
+                detach_keys=DETACH_KEYS,
+            )
+            engine.commands.add(created["Id"])
+            return Prepared(container_id, created["Id"])
+
+        def prepare(client: Client) -> Prepared:
+            if (known := self._containers.get(task_id)) and known[0] == attempt:
+                with contextlib.suppress(docker.errors.APIError):  # the inspection tells why
+                    return create(client, known[1])
+            container_id = containers.running(client, self._labels, task_id, attempt)["Id"]
+            self._containers[task_id] = (attempt, container_id)
+            return create(client, container_id)
+
+        prepared = await engine.call(prepare)
+        try:
+            async with engine.stream_slot():
+                return await _run_with_deadline(engine, prepared, timeout_ms)
+        finally:
+            engine.commands.discard(prepared.exec_id)
+
+    def forget(self, task_id: TaskId) -> None:
+        self._containers.pop(task_id, None)
 
 
 async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int) -> ExecResult:
