@@ -124,9 +124,7 @@ def format_table(results: dict[str, Result]) -> str:
             a, b = (medians.get(name) for name in (pair[::-1] if is_rate else pair))
             cells.append(f"{a / b:.2f}" if a is not None and b else "–")
         lines.append([label, str(min(map(len, found.values()))), *cells])
-    table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    failed = [f"{name} {row}" for name, one in results.items() for row in one.errors]
-    return f"{table}\n\nRatios above 1: Cube is worse. Failed rows: {', '.join(failed) or 'none'}."
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def main(args: list[str]) -> dict[str, object]:
@@ -138,4 +136,9 @@ def main(args: list[str]) -> dict[str, object]:
     finally:
         remove_cgroups()
     print(format_table(results), file=sys.stderr)
-    return {"sizes": asdict(options.sizes), **{name: vars(one) for name, one in results.items()}}
+    failed = [f"{name} {row}" for name, one in results.items() for row in one.errors]
+    print(
+        f"\nRatios above 1: Cube is worse. Failed: {', '.join(failed) or 'none'}", file=sys.stderr
+    )
+    by_system = {name: vars(one) for name, one in results.items()}
+    return {"sizes": asdict(options.sizes), "failed": failed, **by_system}
