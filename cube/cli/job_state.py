@@ -113,6 +113,13 @@ def has_checks(job: JobView, group: str) -> bool:
     return bool(spec_of(job, group).get("checks"))
 
 
+def min_healthy_s(job: JobView, group: str) -> float | None:
+    """Return the group's `update.min_healthy` in seconds, or None if the job leaves it to Cube."""
+    update = spec_of(job, group).get("update")
+    value = update.get("min_healthy", 0) if isinstance(update, dict) else 0
+    return None if value is None else float(value)
+
+
 def update_s(job: JobView, key: str) -> float:
     """Return the maximum of the `update` setting `key` over all groups, in seconds."""
     updates = [spec_of(job, group).get("update") for group in job.groups]

@@ -6,7 +6,7 @@ import re
 
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, is_process
-from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED
+from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, UpdatePolicy
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 from cube.model.units import SIZE_BYTES_MAX
@@ -125,6 +125,16 @@ def _note_attempts(section: ComposeSection, key: str) -> None:
     )
 
 
+def _min_healthy(table: ComposeSection, group: GroupDraft) -> None:
+    """Convert `monitor` and `delay`. Cube watches a new task during the pause that follows it."""
+    monitor_ms, delay_ms = table.duration_ms("monitor"), table.duration_ms("delay")
+    if delay_ms and delay_ms > (monitor_ms or 0):
+        least_ms = UpdatePolicy().min_healthy_ms if monitor_ms is None else 0
+        group.put("update.min_healthy", f"{max(delay_ms, least_ms)}ms", table.at("delay"))
+    elif monitor_ms is not None:
+        group.put("update.min_healthy", f"{monitor_ms}ms", table.at("monitor"))
+
+
 def _update(inner: ComposeSection, group: GroupDraft) -> None:
     if inner.has("update_config"):
         table = inner.section("update_config", "deploy.update_config")
@@ -137,8 +147,7 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
             group.put("update.parallelism", parallelism or all_tasks, table.at("parallelism"))
         if (order := table.text("order")) is not None:
             group.put("update.order", order, table.at("order"))
-        if (monitor_ms := table.duration_ms("monitor")) is not None:
-            group.put("update.min_healthy", f"{monitor_ms}ms", table.at("monitor"))
+        _min_healthy(table, group)
         action = table.text("failure_action")
         if action in _FAILURE:
             group.put("update.on_failure", _FAILURE[action], table.at("failure_action"))

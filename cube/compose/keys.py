@@ -222,7 +222,7 @@ DEPLOY = {
 }
 
 UPDATE = {
-    "delay": _noted("there is no pause beside monitor, which becomes update.min_healthy", "0s"),
+    "delay": _honoured("update.min_healthy, if it is longer than monitor or its default of 10s"),
     "failure_action": _honoured("update.on_failure: pause or rollback"),
     "max_failure_ratio": _noted("a rollout fails when one task has no restarts left", 0, "0"),
     "monitor": _honoured("update.min_healthy"),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.jobfile.render import Tree, diff, render
-from cube.model.job import GroupSpec, JobSpec
+from cube.model.job import GroupSpec, JobSpec, UpdatePolicy
 from cube.model.resources import ASSUMED
 
 _ALWAYS_SHOWN = frozenset({"name", "type", "count", "driver", "image", "command"})
@@ -86,9 +86,10 @@ def _job_summary(spec: JobSpec) -> Tree:
 
 def _group_summary(spec: JobSpec, name: str) -> Tree:
     group = spec.groups[name]
+    plain = GroupSpec(driver=group.driver, resources=ASSUMED, update=UpdatePolicy(is_adaptive=True))
     own, default = (
         render(JobSpec(name=spec.name, type=spec.type, groups={name: variant}))["groups"]
-        for variant in (group, GroupSpec(driver=group.driver, resources=ASSUMED))
+        for variant in (group, plain)
     )
     assert isinstance(own, dict)
     assert isinstance(default, dict)

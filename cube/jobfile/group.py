@@ -390,7 +390,7 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
         min_healthy=min_healthy_ms,
         deadline=lambda: UPDATE.read(table, "deadline", deadline_ms),
     )
-    spec = UpdatePolicy(**fields)
+    spec = UpdatePolicy(**fields, is_adaptive=not table.has("min_healthy"))
     if count is not None and spec.canaries > count and table.ok("canaries"):
         table.error("canaries", f"{spec.canaries} are more than count = {count}")
     if spec.min_healthy_ms >= spec.deadline_ms and table.ok("min_healthy", "deadline"):

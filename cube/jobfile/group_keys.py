@@ -497,7 +497,13 @@ UPDATE = Section(
         "min_healthy",
         field="min_healthy_ms",
         type=Duration(),
-        help="How long a new task must be healthy before the next task is replaced.",
+        default_note="10s for the first task replaced, then less",
+        default_varies=True,
+        is_unset=lambda update: update.is_adaptive,
+        help="How long a new task must be healthy before the next task is replaced. If set, it "
+        "applies to every task.",
+        example='"30s"',
+        more="your-application.md#how-long-cube-watches-new-tasks",
     ),
     Key(
         "deadline",

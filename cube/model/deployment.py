@@ -103,6 +103,14 @@ class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     roll_back: bool = False
 
 
+def start_watch_ms(is_checked: bool) -> int:
+    """Return how long a task must run to show that it does not exit right after its start.
+
+    `is_checked` is True if the task passes health checks.
+    """
+    return 2_000 if is_checked else 3_000
+
+
 def deployment_id(job: str, version: int) -> str:
     """Return an id such as `shop.v7`, which is unambiguous because job names have no dots."""
     return f"{job}.v{version}"

@@ -289,6 +289,8 @@ class UpdatePolicy(msgspec.Struct, frozen=True):
     deadline_ms: int = 300_000
     canaries: int = 0
     on_failure: OnUpdateFailure = OnUpdateFailure.ROLLBACK
+    # The job file does not set min_healthy, so most tasks wait less (see cube.scheduler.watch).
+    is_adaptive: bool = False
 
 
 class Constraint(msgspec.Struct, frozen=True):

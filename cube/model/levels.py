@@ -82,6 +82,7 @@ SINCE: dict[str, int] = {
     "TokenRecord.made_by": 5,
     "TokenRecord.used_at_ms": 5,
     "TokenRole.METRICS": 5,
+    "UpdatePolicy.is_adaptive": 5,
     "Volume.target": 5,
     "VolumeData.contents": 5,
     "VolumeData.may_be_empty": 5,
@@ -172,12 +173,19 @@ def usable(
     return _refusal(state, wanted) if wanted else body
 
 
-def resources_for_level(spec: JobSpec, level: int) -> JobSpec:
-    """Return the spec with its assumed resources reserved, if the level cannot express them."""
+def defaults_for_level(spec: JobSpec, level: int) -> JobSpec:
+    """Return the spec with the defaults that the level can express.
+
+    Below level 5, assumed resources are reserved, and the default `min_healthy` applies in full.
+    """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
     groups = {
-        name: msgspec.structs.replace(group, resources=group.resources.expected)
+        name: msgspec.structs.replace(
+            group,
+            resources=group.resources.expected,
+            update=msgspec.structs.replace(group.update, is_adaptive=False),
+        )
         for name, group in spec.groups.items()
     }
     return msgspec.structs.replace(spec, groups=groups)

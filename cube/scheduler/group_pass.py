@@ -16,12 +16,13 @@ from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
-from cube.scheduler import cron, dependencies, rollout, singleton
+from cube.scheduler import cron, dependencies, pacing, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
 from cube.scheduler.restart import Next, SlotHistory, slot_history, up_to_date
 from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
+from cube.scheduler.watch import GroupWatch
 from cube.scheduler.work import GroupProgress, PlacementRequest, WaitCause, Waiting, WorkDraft
 
 NEW = SlotHistory(Next.PLACE)  # the history of a slot that never had a task
@@ -59,6 +60,7 @@ class GroupPass:
         self.slots = slots
         self.tasks = tasks
         self.phase = rollout.phase_of(draft.job, name)
+        self._watch = GroupWatch(draft.state, draft.job, name, tasks)
         self._is_everywhere = draft.job.spec.is_everywhere(group)
         # numbers of the slots that are updated first, as canaries
         self.canaries: Collection[int] = range(group.canaries)
@@ -84,9 +86,9 @@ class GroupPass:
         if slot.live:
             survivor = slot.live[0] if len(slot.live) == 1 else self._stop_duplicates(slot)
             if len(slot.live) > 1 or slot.stopping:
-                is_settled = self._record_progress(survivor)
+                is_trusted = self._record_progress(survivor)
                 # A canary that awaits manual promotion must not block a drain.
-                self._in_transit += not (self.phase.is_gated and is_settled)
+                self._in_transit += not (self.phase.is_gated and is_trusted)
                 self._moving += 1
             else:
                 self._handle_live_task(survivor)
@@ -147,14 +149,15 @@ class GroupPass:
         is_update = up_to_date(job, survivor) and not up_to_date(job, other)
         if is_update and (self.phase.is_held or (self.phase.is_gated and self._is_base(other))):
             return False  # keep tasks of the rollback version running alongside the canaries
-        if self.is_settled(survivor):
-            return True
-        self.draft.wake(rollout.settled_at_ms(self.group, survivor))
+        if (times := self._watch.milestones(survivor)) is not None:
+            if times.next_ms <= self.draft.now_ms:
+                return True
+            self.draft.wake(times.next_ms)
         return not other.serving and (survivor.serving or not up_to_date(job, survivor))
 
     def is_settled(self, task: Task) -> bool:
-        at_ms = rollout.settled_at_ms(self.group, task)
-        return at_ms is not None and at_ms <= self.draft.now_ms
+        times = self._watch.milestones(task)
+        return times is not None and times.settled_ms <= self.draft.now_ms
 
     def _stop_reason(self, survivor: Task, other: Task) -> StopReason:
         if not up_to_date(self.draft.job, other):
@@ -170,26 +173,28 @@ class GroupPass:
     def _record_progress(self, task: Task) -> bool:
         """Update the group's rollout progress to account for this task.
 
-        Return True if the task is up to date and has been healthy for long enough.
+        Return True if the task is up to date and has served long enough for the next replacement.
         """
-        if not up_to_date(self.draft.job, task):
-            self.progress.unsettled += 1
+        now_ms, progress = self.draft.now_ms, self.progress
+        times = self._watch.milestones(task) if up_to_date(self.draft.job, task) else None
+        if times is None:
+            progress.unsettled += 1
             return False
-        at_ms = rollout.settled_at_ms(self.group, task)
-        if at_ms is not None:
-            if at_ms <= self.draft.now_ms:
-                return True
-            self.progress.settles_at(at_ms)
-        self.progress.unsettled += 1
-        return False
+        for at_ms in times:
+            if at_ms > now_ms:
+                progress.settles_at(at_ms)
+        if times.settled_ms > now_ms:
+            progress.unsettled += 1
+            progress.watched += times.up_ms <= now_ms
+        return times.next_ms <= now_ms
 
     def _handle_live_task(self, task: Task) -> None:
         """Decide what to do with a slot's only live task."""
         draft, backlog = self.draft, self._backlog
         node = draft.state.nodes.get(task.node_id)
         is_current = up_to_date(draft.job, task)
-        is_settled = self._record_progress(task)
-        if not (is_settled if is_current else task.serving):
+        is_trusted = self._record_progress(task)
+        if not (is_trusted if is_current else task.serving):
             backlog.unreliable.add(task.id)
         if rollout.is_draining(node):
             assert node is not None
@@ -217,12 +222,12 @@ class GroupPass:
         if task.version != draft.job.version and not self.phase.is_held:
             if self._is_rechecked(task):
                 backlog.rechecked.append(task)
-                self.progress.unsettled += is_settled
+                self.progress.unsettled += self.is_settled(task)
                 return
             draft.updates.append((task.id, draft.job.version))
         if not draft.is_well_placed and self._will_move(task):
             return
-        if not is_settled:
+        if not is_trusted:
             # The task is being updated in place, so count it as in transition rather than as
             # unreliable.
             backlog.unreliable.discard(task.id)
@@ -532,7 +537,22 @@ class GroupPass:
             self.empty.pop(number, None)
         if held:
             self.fresh = [number for number in self.fresh if number not in held]
+        if draft.job.spec.type is JobType.BATCH or self.group.one_shot:
+            self._pace()
         return bool(self.fresh or self.empty)
+
+    def _pace(self) -> None:
+        """Hold back the empty slots that exceed the number of tasks that may run at once."""
+        limit = pacing.tasks_at_once(self.draft.state, self.group)
+        if limit == self.group.count or self._is_everywhere:
+            return
+        room = max(0, limit - sum(not task.ended for task in self.tasks))
+        numbers = sorted((*self.fresh, *self.empty))
+        if later := tuple(numbers[room:]):
+            detail = f"without a reservation in `resources`, {limit} run at a time"
+            self.draft.waiting.append(Waiting(self.name, later, WaitCause.TURN, 0, detail))
+            self.fresh = [number for number in numbers[:room] if number not in self.empty]
+            self.empty = {one: self.empty[one] for one in numbers[:room] if one in self.empty}
 
 
 def count_by_node(tasks: Sequence[Task]) -> Mapping[NodeId, int]:

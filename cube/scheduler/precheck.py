@@ -17,8 +17,8 @@ from cube.model.job import JobType
 from cube.model.lifecycle import ENDED, Desired, Health
 from cube.model.tally import JobTally
 from cube.model.task import Task
-from cube.scheduler import rollout
 from cube.scheduler.deployments import deadline_ms, progress_ms
+from cube.scheduler.watch import GroupWatch
 from cube.scheduler.work import JobWork
 
 # below this many tasks, checking them individually is faster than building per-group counts
@@ -132,9 +132,15 @@ def _until_settled(
     """
     if any(task.health is Health.UNHEALTHY for task in tasks):
         return None  # an unhealthy task may mean that the rollout has failed
-    settled = [rollout.settled_at_ms(job.spec.groups[task.group], task) for task in tasks]
-    unsettled = [at_ms for at_ms in settled if at_ms is None or at_ms > now_ms]
-    fails_ms = deadline_ms(job, progress_ms(state, job, tasks)) if unsettled else None
+    by_group: dict[str, list[Task]] = {}
+    for task in tasks:
+        by_group.setdefault(task.group, []).append(task)
+    watches = {name: GroupWatch(state, job, name, found) for name, found in by_group.items()}
+    milestones = [watches[task.group].milestones(task) for task in tasks]
+    if all(times is not None and times.settled_ms <= now_ms for times in milestones):
+        return None
+    fails_ms = deadline_ms(job, progress_ms(state, job, tasks))
     if fails_ms is None or fails_ms <= now_ms:
         return None
-    return JobWork(wake_at_ms=min([fails_ms, *[at_ms for at_ms in unsettled if at_ms is not None]]))
+    due = [at_ms for times in milestones for at_ms in times or () if at_ms > now_ms]
+    return JobWork(wake_at_ms=min([fails_ms, *due]))

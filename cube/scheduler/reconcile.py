@@ -69,7 +69,7 @@ def reconcile(
             _reconcile_stopped(draft, tasks)
         else:
             is_behind = any(
-                draft.progress[other].unsettled > 0
+                draft.progress[other].unsettled > draft.progress[other].watched
                 for other in group.depends_on
                 if other in draft.progress
             )

@@ -1,8 +1,8 @@
 """Choose which tasks can safely be replaced next in a rollout or a drain.
 
 With stop-first, a task is stopped and a new one is placed once it has exited. With start-first, a
-new task is placed alongside the old one, which stops once the new one has served for min_healthy. A
-slot is "in transit" until its replacement is complete.
+new task is placed alongside the old one, which stops once the new one has served long enough (see
+watch.py). A slot is "in transit" until its replacement is complete.
 
 The update policy limits how many slots may be in transit, so a version that never becomes healthy
 halts the rollout. Tasks that are not serving are replaced immediately, regardless of that limit,

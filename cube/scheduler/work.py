@@ -60,6 +60,7 @@ class WaitCause(enum.StrEnum):
     RUN = "run"  # an earlier run of the cron job has not finished
     SCHEDULE = "schedule"  # this node cannot evaluate the cron schedule
     ROLLOUT = "rollout"
+    TURN = "turn"  # enough of a batch group's tasks are running (see pacing.py)
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
     IMPORT = "import"  # the data of a new volume is still arriving
@@ -137,11 +138,12 @@ class JobWork(msgspec.Struct, frozen=True):
 class GroupProgress(msgspec.Struct):
     """A group's progress towards the newest job version.
 
-    `unsettled` counts the slots that are not in their desired state. `due_ms` is the time at which
-    the next slot may reach that state.
+    `unsettled` counts the slots that are not in their desired state. Of those, `watched` have a
+    task that is up, and do not delay dependent groups. `due_ms` is the time of the next milestone.
     """
 
     unsettled: int = 0
+    watched: int = 0
     due_ms: int | None = None
 
     def settles_at(self, at_ms: int) -> None:

@@ -47,6 +47,7 @@ updates = st.builds(
     min_healthy_ms=st.sampled_from((0, 10_000)),
     canaries=st.sampled_from((0, 0, 0, 1, 2)),
     on_failure=st.sampled_from(OnUpdateFailure),
+    is_adaptive=st.booleans(),
 )
 event_lists = st.lists(
     st.one_of(

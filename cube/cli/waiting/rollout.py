@@ -3,17 +3,17 @@
 This module polls the API ten times a second instead of following events. Polling costs some extra
 requests while a user is watching, but it cannot miss a change and there is no stream to resume.
 
-A service that crashes after half a second looks healthy at first, so `cube run` waits at least
-`min_healthy` (10 s) unless `--detach` is given. After `cube start`, or when the same file is
-submitted again, the deployment has already succeeded and does not check newly started tasks. This
-module checks those tasks itself, using their start times and the local clock.
+A service that crashes after half a second looks healthy at first, so `cube run` waits until the
+leader has watched the tasks (see cube.scheduler.watch). After `cube start`, or when the same file
+is submitted again, the deployment has already succeeded and does not check newly started tasks.
+This module checks those tasks itself, using their start times and the local clock.
 """
 
 from __future__ import annotations
 
 import datetime
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from cube.cli.exits import FAILED, TIMED_OUT, UNPLACED, CommandError
 from cube.cli.explanations import print_explanations
@@ -22,6 +22,7 @@ from cube.cli.job_state import (
     is_done,
     is_surplus,
     is_unplaceable,
+    min_healthy_s,
     never_restarts,
     serves,
     summary,
@@ -39,7 +40,9 @@ from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
+from cube.model.deployment import start_watch_ms
 from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
+from cube.model.job import UpdatePolicy
 from cube.model.next_images import PULLING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
@@ -206,7 +209,7 @@ class Watch:
         ]
 
     def _is_steady(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
-        """Return True if all tasks are placed and have been healthy for at least `min_healthy`.
+        """Return True if all tasks are placed and have been healthy for long enough.
 
         A deployment that has just succeeded has already verified this condition. An older
         deployment has not checked tasks that started later (after `cube start`), so this method
@@ -223,18 +226,23 @@ class Watch:
         }
         if not is_done(job, tasks):
             return False
-        youngest = max(self._serving_since.values(), default=0.0)
-        if at - youngest >= update_s(job, "min_healthy"):
+        failed = {task.name for task in self._newly_failed(("failed",))}
+        if all(
+            at - self._serving_since[task.id, task.attempt] >= _watch_s(job, task, failed)
+            for task in tasks
+            if serves(task)
+        ):
             return True
         self._report_watching(job, tasks)
         return False
 
     def _report_watching(self, job: JobView, tasks: Sequence[TaskView]) -> None:
-        """Report that all tasks are running and are being monitored for the `min_healthy` period."""
+        """Report that all tasks are running and are being watched."""
         watched_ms = round(update_s(job, "min_healthy") * 1000)
-        is_up = watched_ms > 0 and bool(tasks) and is_done(job, tasks)
-        message = f"{summary(tasks)}; watching for {format_duration(watched_ms)}"
-        self._display.set_status(message if is_up else "")
+        is_adaptive = any(min_healthy_s(job, group) is None for group in job.groups)
+        is_up = (is_adaptive or watched_ms > 0) and bool(tasks) and is_done(job, tasks)
+        what = "early failures" if is_adaptive else format_duration(watched_ms)
+        self._display.set_status(f"{summary(tasks)}; watching for {what}" if is_up else "")
 
     def _report_rollback(self, found: DeploymentView) -> None:
         """Announce the rollback once, and record its cause before the failed tasks are removed."""
@@ -439,6 +447,18 @@ def _outdated_task_ids(job: JobView, tasks: Sequence[TaskView]) -> frozenset[str
 def _rank(task: TaskView) -> tuple[bool, str]:
     ended = task.state in ENDED and task.state != "completed"
     return (not ended, task.created_at or "")
+
+
+def _watch_s(job: JobView, task: TaskView, failed: Container[str]) -> float:
+    """Return how long a task of a version that has already succeeded must run.
+
+    `failed` holds the names of the slots in which an earlier task has failed.
+    """
+    if (explicit_s := min_healthy_s(job, task.group)) is not None:
+        return explicit_s
+    if task.attempt > 1 or task.name in failed:
+        return UpdatePolicy().min_healthy_ms / 1000
+    return start_watch_ms(task.health == "healthy") / 1000
 
 
 def _uptime_s(task: TaskView) -> float:

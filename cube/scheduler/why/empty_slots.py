@@ -205,7 +205,7 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
     match cause:
         case WaitCause.DEPENDS_ON:
             summary = f"{count} {are} waiting for {detail}"
-        case WaitCause.RUN | WaitCause.SCHEDULE | WaitCause.PARTNER:
+        case WaitCause.RUN | WaitCause.SCHEDULE | WaitCause.PARTNER | WaitCause.TURN:
             summary = f"{count} {are} waiting: {detail}"
         case WaitCause.SHARED:
             summary = f"{count} {are} waiting: the first task that mounts {detail} has no node yet"

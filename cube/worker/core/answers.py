@@ -295,7 +295,7 @@ def report_health(local: LocalTask) -> None:
     health = overall(local.checks)
     failing = [check for check in local.checks.values() if check.is_failing]
     if not failing:
-        if health is not local.view.health:
+        if health is not local.view.health or local.view.reason == TaskReason.CHECK_FAILING:
             local.set_status(health=health)
         return
     message = "; ".join(f"check {check.spec.name}: {check.message}" for check in failing)

@@ -31,6 +31,9 @@ from cube.model.reasons import IMAGE_CHECK
 # value of CheckState.token for an image's built-in health check, which the Docker engine runs
 BY_ENGINE = -1
 POST_START = ""  # name of the check for the hooks; all other checks have non-empty names
+# For this long after the grace period, even one failure is reported, because it slows a rollout down
+# (see cube.scheduler.watch). Later, occasional failures are not worth a write to the log.
+EARLY_MS = 30_000
 
 
 class CheckState(msgspec.Struct):
@@ -47,13 +50,15 @@ class CheckState(msgspec.Struct):
     successes: int = 0  # number of consecutive successes
     failures: int = 0  # number of consecutive failures, excluding those during the grace period
     message: str = ""  # message of the last failure
+    early_until_ms: int = 0
+    is_early: bool = False  # whether the last result arrived before `early_until_ms`
 
     @property
     def is_failing(self) -> bool:
-        """Return True if the check is unhealthy, or if it has failed without ever being healthy."""
-        if self.status is Health.UNKNOWN:
-            return self.failures > 0
-        return self.status is Health.UNHEALTHY
+        """Return True if the check is unhealthy, or has failed early or without ever being healthy."""
+        if self.status is Health.UNHEALTHY:
+            return True
+        return self.failures > 0 and (self.is_early or self.status is Health.UNKNOWN)
 
     def on_result(
         self, is_healthy: bool | None, message: str, now_ms: int, probe_start_ms: int
@@ -63,6 +68,7 @@ class CheckState(msgspec.Struct):
         A result of None counts as neither success nor failure.
         """
         self.token = 0
+        self.is_early = now_ms < self.early_until_ms
         previous_status = self.status
         if is_healthy is None:
             self.due_ms = now_ms + self.spec.interval_ms
@@ -121,7 +127,7 @@ def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, C
         for check in checks.values():
             check.status = Health.HEALTHY
             check.successes = check.spec.healthy_after
-            check.grace_until_ms = now_ms
+            check.grace_until_ms = check.early_until_ms = now_ms
     return checks
 
 
@@ -172,4 +178,9 @@ def overall(checks: dict[str, CheckState]) -> Health:
 
 def _fresh(spec: CheckSpec, now_ms: int) -> CheckState:
     grace_ms = max(spec.start_period_ms, spec.interval_ms)
-    return CheckState(spec, due_ms=now_ms, grace_until_ms=now_ms + grace_ms)
+    return CheckState(
+        spec,
+        due_ms=now_ms,
+        grace_until_ms=now_ms + grace_ms,
+        early_until_ms=now_ms + grace_ms + EARLY_MS,
+    )

@@ -164,3 +164,22 @@ def test_warnings_are_grouped_by_kind_and_sorted_by_importance() -> None:
     many = [Note(f"services.web.{number}", str(number)) for number in range(30)]
     assert len(summarize_notes(many)) == LINES_MAX
     assert summarize_notes(many)[-1].startswith("and 21 more")
+
+
+@pytest.mark.parametrize(
+    ("config", "min_healthy_s"),
+    [
+        ({"parallelism": 2}, None),
+        ({"delay": "0s"}, None),
+        ({"monitor": "10s"}, 10),
+        ({"delay": "2s"}, 10),
+        ({"delay": "30s"}, 30),
+        ({"delay": "2s", "monitor": "1s"}, 2),
+        ({"delay": "2s", "monitor": "5s"}, 5),
+    ],
+)
+def test_update_delay_and_monitor_apply_to_every_task(
+    config: dict[str, object], min_healthy_s: int | None
+) -> None:
+    update = service({"deploy": {"update_config": config}}).update
+    assert (None if update.is_adaptive else update.min_healthy_ms / 1000) == min_healthy_s

@@ -16,7 +16,7 @@ from cube.jobfile.render import render
 from cube.jobfile.section import REQUIRED
 from cube.jobfile.skeleton import skeleton
 from cube.jobfile.volumes import VOLUME
-from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, VolumeOptions
+from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, UpdatePolicy, VolumeOptions
 from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
 WITH_ALL = """
@@ -125,6 +125,7 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
     assert fields - declared == {
         (GroupSpec, "env_services"),
         (PortSpec, "any_host"),
+        (UpdatePolicy, "is_adaptive"),
         (VolumeOptions, "keep_weekly"),
         (VolumeOptions, "keep_monthly"),
     }

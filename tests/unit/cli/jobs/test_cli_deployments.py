@@ -153,6 +153,21 @@ def test_cli_keeps_watching_new_tasks_even_if_deployment_has_already_succeeded(
     assert clock.monotonic() == 0.0, "it has run for years"
 
 
+@pytest.mark.parametrize(
+    ("changes", "watched_s"), [({"health": "healthy"}, 2), ({}, 3), ({"attempt": 2}, 10)]
+)
+def test_cli_watches_started_tasks_briefly_by_default_unless_they_have_restarted(
+    changes: dict[str, Any], watched_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = FakeTime()
+    monkeypatch.setattr(rollout, "time", clock)
+    agent = Agent({"status": "successful"})
+    agent.found = (task("t1", **changes),)
+    spec = {"groups": {"g": {"update": {"min_healthy": None}}}}
+    watch(agent, msgspec.structs.replace(SERVING_JOB, spec=spec))
+    assert watched_s <= clock.monotonic() <= watched_s + 1
+
+
 def test_failed_deployment_shows_last_output_of_the_failed_task(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

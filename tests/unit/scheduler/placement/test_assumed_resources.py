@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from cube.model.job import JobSpec, PlacementPolicy
-from cube.model.levels import resources_for_level
+from cube.model.levels import defaults_for_level
 from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import facts, job_spec
@@ -58,7 +58,7 @@ def test_job_that_reserves_a_whole_node_runs_beside_tasks_without_reservations(o
 
 
 @pytest.mark.parametrize("policy", list(PlacementPolicy))
-@pytest.mark.parametrize(("jobs", "count"), [(1, 90), (90, 1)])
+@pytest.mark.parametrize(("jobs", "count"), [(5, 18), (90, 1)])
 def test_overloaded_nodes_share_tasks_evenly_under_every_policy(
     policy: PlacementPolicy, jobs: int, count: int
 ) -> None:
@@ -71,7 +71,7 @@ def test_overloaded_nodes_share_tasks_evenly_under_every_policy(
 
 def test_job_from_an_older_release_gives_up_its_reservations_without_replacing_tasks() -> None:
     cluster = small("a")
-    before = run(cluster, resources_for_level(idle("web", 8), 4))
+    before = run(cluster, defaults_for_level(idle("web", 8), 4))
     assert run(cluster, idle("other", 1, resources={"memory": "512MiB"})) == set()
     assert run(cluster, idle("web", 8)) == before
     assert len(cluster.live("other")) == 1
@@ -93,7 +93,7 @@ def test_completed_task_from_an_older_release_does_not_run_again_when_its_file_d
 ) -> None:
     cluster = small("a")
     spec = job_spec("work", type_, g={"ports": {}, **keys}, other={})
-    cluster.submit(resources_for_level(spec, 4))
+    cluster.submit(defaults_for_level(spec, 4))
     cluster.settle()
     cluster.report(
         cluster.live("work")[0], "completed", exit_code=0, reason="exited", released=True
@@ -103,3 +103,24 @@ def test_completed_task_from_an_older_release_does_not_run_again_when_its_file_d
     cluster.submit(spec)
     cluster.settle()
     assert set(cluster.state.tasks) == before
+
+
+@pytest.mark.parametrize(
+    ("resources", "at_once"), [({}, 16), ({"memory": "1MiB"}, 40), ({"cpu": 0, "memory": 0}, 50)]
+)
+def test_batch_job_runs_as_many_tasks_at_once_as_its_assumed_resources_fit(
+    resources: dict[str, object], at_once: int
+) -> None:
+    cluster = small("a", "b")
+    run(cluster, idle("web", 40))  # other jobs' assumed resources do not hold it up
+    for release in "12":  # a new version finds the completed tasks of the first in its slots
+        spec = idle("work", 50, "batch", resources=resources, env={"RELEASE": release})
+        assert len(run(cluster, spec)) == at_once
+        completed = 0
+        while tasks := cluster.live("work"):
+            assert len(tasks) == min(at_once, 50 - completed)
+            for task in list(tasks.values())[:10]:
+                cluster.report(task, "completed", exit_code=0, released=True)
+                completed += 1
+            cluster.settle()
+        assert completed == 50

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -137,5 +139,24 @@ def test_reason_for_a_failing_first_check_is_reported_before_task_becomes_unheal
         world.prober.bad.clear()
         await world.until(lambda: world.task(id_).health is Health.HEALTHY)
         assert world.task(id_).message == ""
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize(("uptime_ms", "reason"), [(0, "check_failing"), (60_000, "")])
+def test_single_check_failure_of_a_healthy_task_is_reported_only_soon_after_its_start(
+    uptime_ms: int, reason: str
+) -> None:
+    async def scenario(world: World) -> None:
+        check = tcp_check(interval_ms=5000, unhealthy_after=3)
+        [id_] = world.run(host_ports=(20_001,), ports=PORTS, checks=(check,))
+        await world.until(lambda: world.task(id_).health is Health.HEALTHY)
+        await world.pass_ms(uptime_ms)
+        world.prober.bad.add(20_001)
+        await world.pass_ms(6000)
+        assert (world.task(id_).health, world.task(id_).reason) == (Health.HEALTHY, reason)
+        world.prober.bad.clear()
+        await world.pass_ms(6000)
+        assert (world.task(id_).reason, world.task(id_).message) == ("", "")
 
     in_world(scenario)

@@ -1,0 +1,31 @@
+"""Limit how many tasks without reservations a batch group runs at once.
+
+Assumed resources refuse no task, so nothing else would keep a large batch job from starting all of
+its tasks together. The limit ignores other jobs, so a busy cluster never blocks the group.
+"""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.job import GroupSpec
+from cube.scheduler.filters import is_suitable_for
+
+
+def tasks_at_once(state: ClusterState, group: GroupSpec) -> int:
+    """Return how many tasks' assumed resources the group's nodes could hold, at least one a node.
+
+    Return the group's count if that is less, if it assumes nothing, or if no node suits it.
+    """
+    need, total = group.resources, 0
+    if not (need.assumed_cpu_milli or need.assumed_memory_bytes):
+        return group.count
+    for node in state.nodes.values():
+        if node.accepts_tasks and is_suitable_for(group, node):
+            amounts = (
+                (node.facts.capacity.cpu_milli, need.assumed_cpu_milli),
+                (node.facts.capacity.memory_bytes, need.assumed_memory_bytes),
+            )
+            total += max(1, min(have // each for have, each in amounts if each))
+            if total >= group.count:
+                return group.count
+    return total or group.count
