@@ -9,7 +9,7 @@ import json
 import os
 import socket
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -192,6 +192,66 @@ async def test_websocket_stays_open_when_another_site_is_added(
         assert await caddy.proxy.load(caddy.document(echo_site, other)) == ""
         await stream.send_str("still here")
         assert await stream.receive_str() == "still here"
+
+
+class Backend:
+    """A server that answers with the number of the connection, until that is in `dead`."""
+
+    def __init__(self) -> None:
+        self.accepted = 0
+        self.dead: set[int] = set()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.accepted += 1
+        number = self.accepted
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n") and number not in self.dead:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n%6d" % number)
+
+
+Ask = Callable[[str], Awaitable[int]]
+
+
+@pytest.fixture
+async def numbered(caddy: CaddyProcess) -> AsyncIterator[tuple[Backend, Ask]]:
+    """Yield a site's backend, and a function that returns the connection that served a request."""
+    backend = Backend()
+    async with (
+        await asyncio.start_server(backend.serve, "127.0.0.1", 0) as server,
+        aiohttp.ClientSession(headers={"Host": "shop.org"}, raise_for_status=True) as client,
+    ):
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        site = Site("shop.org", "", "shop", "web", (address,))
+        assert await caddy.proxy.load(caddy.document(site)) == ""
+
+        async def ask(method: str) -> int:
+            async with client.request(
+                method, f"https://127.0.0.1:{caddy.ports[1]}", **TO_SHOP
+            ) as got:
+                return int(await got.text())
+
+        yield backend, ask
+
+
+async def test_proxy_reuses_a_busy_connection_but_not_forever(
+    numbered: tuple[Backend, Ask],
+) -> None:
+    _, ask = numbered
+    served = [await ask("GET")]
+    async with asyncio.timeout(20):
+        while served[-1] < 3:
+            served.append(await ask("GET"))
+    assert len(served) > len(set(served))
+
+
+@pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
+async def test_request_succeeds_if_the_task_has_dropped_the_proxys_connections(
+    numbered: tuple[Backend, Ask], method: str
+) -> None:
+    backend, ask = numbered
+    for _ in range(5):
+        backend.dead |= {await ask(method), await ask("GET")}
+        assert await ask(method) not in backend.dead
 
 
 def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Path) -> None:

@@ -2,7 +2,10 @@
 
 The result is a complete Caddy configuration, which Caddy validates and then either applies
 atomically or rejects. A site routes to its service's address if there is one, so that rollouts do
-not change the configuration.
+not change the configuration: a reload closes the idle connections of every site's visitors.
+
+The proxy reuses a connection to a task only within the second in which it opened it. Requests thus
+follow the service's address within a second when tasks come and go, even while no agent runs.
 """
 
 from __future__ import annotations
@@ -41,6 +44,11 @@ CHALLENGES_PATH = "/.well-known/acme-challenge/"
 # How long the proxy retries a request while all of the site's tasks are unreachable, such as while
 # a task is being replaced.
 TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "5s", "100ms", "3s"
+# A stopping task waits until the proxies have closed their connections, so idle ones must not last.
+_POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
+# The requests that the proxy repeats if a reused connection turns out to be dead. Any other request
+# would fail, so it gets a new connection.
+_REPEATABLE = {"method": ["GET", "HEAD", "OPTIONS"], "header": {"Content-Length": None}}
 # Traefik discards these headers of a client, so applications that were written for it trust them.
 # Caddy itself guards only X-Forwarded-For, -Host and -Proto.
 _PROXY_ONLY_HEADERS = tuple(
@@ -293,16 +301,24 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
     if site.path:
         match |= path_matcher(site.path)
         steps = spelling_check(site.path) + steps
+    routes = [
+        {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]},
+        {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]},
+    ]
+    proxies = {"handler": "subroute", "routes": routes}
+    return {"match": [match], "handle": [*steps, proxies], "terminal": True}
+
+
+def _proxy(site: Site, trusted_proxies: Sequence[str], *, is_pooled: bool) -> dict[str, object]:
+    addresses = map(_expiring, site.upstreams) if is_pooled else site.upstreams
     proxy: dict[str, object] = {
         "handler": "reverse_proxy",
-        "upstreams": [{"dial": address} for address in site.upstreams],
+        "upstreams": [{"dial": address} for address in addresses],
         "load_balancing": {"try_duration": TRY_FOR, "try_interval": TRY_EVERY},
-        # A keep-alive connection would keep sending requests to the same task, even if that task is
-        # about to stop.
         "transport": {
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,
-            "keep_alive": {"enabled": False},
+            "keep_alive": _POOL if is_pooled else {"enabled": False},
             # Tasks are reached by address, so their certificates cannot be verified.
             **({"tls": {"insecure_skip_verify": True}} if site.is_tls else {}),
         },
@@ -311,7 +327,19 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
         proxy["headers"] = headers
     if trusted_proxies:
         proxy["trusted_proxies"] = list(trusted_proxies)
-    return {"match": [match], "handle": [*steps, proxy], "terminal": True}
+    return proxy
+
+
+def _expiring(upstream: str) -> str:
+    """Return a spelling of an IPv4 upstream that changes every second.
+
+    Caddy cannot limit the age of a connection, but it keeps a pool for each spelling. The zone of
+    an IPv4-mapped address (RFC 4291, 2.5.5.2) has no other effect. Other upstreams are single
+    tasks, whose connections end with the configuration that lists them.
+    """
+    host, _, port = upstream.rpartition(":")
+    is_ipv4 = host.replace(".", "").isdecimal()
+    return f"[::ffff:{host}%{{time.now.unix}}]:{port}" if is_ipv4 else upstream
 
 
 def _policy(host: str) -> dict[str, object]:
