@@ -50,7 +50,7 @@ class SocketEndpoint:
 def own_endpoints(pid: int, port: int) -> list[Endpoint]:
     """Return an endpoint if the process or a descendant listens on `port`. This function blocks."""
     listeners = _listeners(port)
-    for link in _descriptors(pid) if listeners else ():
+    for link in descriptors(pid) if listeners else ():
         if link in listeners:
             address = _LOOPBACK.get(listeners[link], listeners[link])
             endpoint = SocketEndpoint(address)
@@ -86,7 +86,7 @@ def _address_of(text: str) -> str:
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
-def _descriptors(pid: int) -> Iterator[str]:
+def descriptors(pid: int) -> Iterator[str]:
     """Yield the targets of the descriptors of a process and its descendants, parents first."""
     family = [pid]
     with contextlib.suppress(psutil.Error):

@@ -29,6 +29,7 @@ from cube.model.job import (
     ENV_BYTES_MAX,
     ENV_MAX,
     LOST_AFTER_MS_MAX,
+    SHUTDOWN_DELAY_MS,
     CheckSpec,
     DockerOptions,
     DriverName,
@@ -48,8 +49,6 @@ from cube.model.resources import ASSUMED, Resources
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
-# default shutdown delay for groups with ports; gives clients time to stop using the task's address
-SHUTDOWN_DELAY_MS = 2_000
 ENV_NAME_CHARS_MAX = 256
 
 # Names that other orchestrators use, and common mistakes, mapped to Cube's keys.
@@ -117,7 +116,9 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         working_dir=lambda: _working_dir(table, driver),
         stop_signal=lambda: _signal(table, driver),
         shutdown_delay=lambda: GROUP.read(
-            table, "shutdown_delay", SHUTDOWN_DELAY_MS if ports or image_port else 0
+            table,
+            "shutdown_delay",
+            SHUTDOWN_DELAY_MS if ports and driver is not DriverName.DOCKER else 0,
         ),
         depends_on=lambda: read_names(table, "depends_on"),
         depends_on_started=lambda: read_names(table, "depends_on_started"),

@@ -267,9 +267,10 @@ GROUP = Section(
         "shutdown_delay",
         field="shutdown_delay_ms",
         type=Duration(),
-        help="The time between taking the task out of load balancing and sending the stop signal.",
+        help="The shortest time between taking the task out of load balancing and sending the stop "
+        "signal. Cube also waits for the task's requests, for up to `stop_timeout`.",
         example='"2s"',
-        default_note="2s with ports, else 0",
+        default_note="2s for a process with ports, else 0",
         default_varies=True,
     ),
     Key(

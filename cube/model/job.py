@@ -282,6 +282,11 @@ class ReschedulePolicy(msgspec.Struct, frozen=True):
     max_delay_ms: int = 3_600_000
 
 
+# The default for tasks with ports whose new connections cannot be counted. It gives clients time to
+# stop using the task's address.
+SHUTDOWN_DELAY_MS = 2_000
+
+
 class UpdatePolicy(msgspec.Struct, frozen=True):
     parallelism: int = 1
     order: UpdateOrder = UpdateOrder.STOP_FIRST
@@ -453,6 +458,11 @@ class GroupSpec(msgspec.Struct, frozen=True):
     # The data is a cache: anonymous volumes are not kept, and missing data stops no task.
     disposable: bool = False
     time_limit_ms: int = 0  # a task fails for good this long after it was placed; 0 means never
+
+    @property
+    def drain_ms_max(self) -> int:
+        """Return the longest time between a planned stop and the task's stop signal."""
+        return self.shutdown_delay_ms + self.stop_timeout_ms
 
     @property
     def partner(self) -> str:

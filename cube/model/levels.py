@@ -21,7 +21,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
-from cube.model.job import JobSpec
+from cube.model.job import SHUTDOWN_DELAY_MS, DriverName, GroupSpec, JobSpec
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.units import listed
@@ -94,6 +94,7 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # From then on, tokens record their use and their creator, expired ones are deleted, removal stops
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
+DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
@@ -177,6 +178,7 @@ def defaults_for_level(spec: JobSpec, level: int) -> JobSpec:
     """Return the spec with the defaults that the level can express.
 
     Below level 5, assumed resources are reserved, and the default `min_healthy` applies in full.
+    Containers with ports get a shutdown delay, because older nodes do not wait for requests.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
@@ -185,10 +187,16 @@ def defaults_for_level(spec: JobSpec, level: int) -> JobSpec:
             group,
             resources=group.resources.expected,
             update=msgspec.structs.replace(group.update, is_adaptive=False),
+            shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
         )
         for name, group in spec.groups.items()
     }
     return msgspec.structs.replace(spec, groups=groups)
+
+
+def _old_shutdown_delay_ms(group: GroupSpec) -> int:
+    has_port = group.ports or group.ingress_image_port
+    return SHUTDOWN_DELAY_MS if has_port and group.driver is DriverName.DOCKER else 0
 
 
 def _without(value: Any, above: Container[str]) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import re
+from typing import assert_never
 
 from cube.model.units import format_duration, plural
 
@@ -58,6 +59,47 @@ def stop_reason_of(text: str) -> StopReason:
     return _STOP_REASONS.get(text, StopReason.OTHER)
 
 
+def is_planned(reason: StopReason) -> bool:
+    """Return True if a task that is stopped for this reason may first finish its requests.
+
+    That does not apply to `cube stop`, to removing a job or to stopping a lost task.
+    """
+    match reason:
+        case (
+            StopReason.SCALE_DOWN
+            | StopReason.UPDATE
+            | StopReason.ROLLOUT
+            | StopReason.DRAIN
+            | StopReason.REBALANCE
+            | StopReason.PREEMPTED
+            | StopReason.NOT_ELIGIBLE
+            | StopReason.GROUP_REMOVED
+        ):
+            return True
+        case (
+            StopReason.NONE
+            | StopReason.DRAIN_DEADLINE
+            | StopReason.DUPLICATE
+            | StopReason.REPLACED
+            | StopReason.LOST
+            | StopReason.FAILED
+            | StopReason.REJECTED
+            | StopReason.PARTNER_MOVED
+            | StopReason.VOLUME_MOVED
+            | StopReason.VOLUME_RESTORED
+            | StopReason.VOLUME_FAILED_OVER
+            | StopReason.TASK_STOPPED
+            | StopReason.JOB_STOPPED
+            | StopReason.JOB_DELETED
+            | StopReason.RUN_REPLACED
+            | StopReason.RUN_OVER
+            | StopReason.OTHER
+        ):
+            return False
+        case _:
+            assert_never(reason)
+
+
 class TaskReason(enum.StrEnum):
     """A node's explanation of a task's state, stored in Task.reason and HistoryEntry.reason.
 
@@ -80,6 +122,8 @@ class TaskReason(enum.StrEnum):
     NO_PARTNER = "no_partner"
     VOLUME_HELD = "volume_held"  # the task stays stopped while a move copies its volumes
     TIME_LIMIT = "time_limit"  # the task was stopped because it took longer than its group allows
+    # the task is about to stop, but stays in service because no other task can take its requests
+    LAST_REPLICA = "last_replica"
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
     # The next two are reported with `lost`, by a node whose engine has failed. With ENGINE_GONE, it

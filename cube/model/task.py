@@ -7,7 +7,14 @@ import msgspec
 from cube.model.ids import JobId, NodeId, TaskId, task_name
 from cube.model.job import Protocol
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState
-from cube.model.reasons import GIVE_UPS, PREEMPTED, StopReason, TaskReason, stop_reason_of
+from cube.model.reasons import (
+    GIVE_UPS,
+    PREEMPTED,
+    StopReason,
+    TaskReason,
+    is_planned,
+    stop_reason_of,
+)
 from cube.model.resources import NOTHING, Resources
 
 # maximum number of history entries per task, so that a crash loop cannot make the state grow
@@ -171,6 +178,12 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def serving(self) -> bool:
         """Return True if the task is running and passes its health checks, if it has any."""
         return self.state is TaskState.RUNNING and self.health in (Health.NONE, Health.HEALTHY)
+
+    @property
+    def may_serve_last(self) -> bool:
+        """Return True if the task is to stop, but can still serve if no other task does."""
+        is_waiting = self.state is TaskState.STOPPING and self.reason == TaskReason.LAST_REPLICA
+        return (self.serving or is_waiting) and is_planned(self.stop_reason)
 
     @property
     def serving_since_ms(self) -> int:

@@ -301,7 +301,7 @@ def _expected_exit_ms(job: Job, task: Task) -> int:
     if task.state is not TaskState.STOPPING:
         return task.finished_at_ms
     group = job.group_of(task)
-    planned_ms = 0 if group is None else group.shutdown_delay_ms + group.stop_timeout_ms
+    planned_ms = 0 if group is None else group.drain_ms_max + group.stop_timeout_ms
     return task.state_at_ms + planned_ms
 
 

@@ -64,6 +64,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
             | TaskReason.NO_LEASE
             | TaskReason.NO_PARTNER
             | TaskReason.VOLUME_HELD
+            | TaskReason.LAST_REPLICA
             | TaskReason.NODE_DOWN
             | TaskReason.NODE_LEFT
             | TaskReason.GIVEN_UP

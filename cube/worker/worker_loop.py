@@ -21,7 +21,7 @@ from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
-from cube.model.levels import GIVE_UP_LEVEL
+from cube.model.levels import DRAIN_LEVEL, GIVE_UP_LEVEL
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
@@ -45,6 +45,7 @@ from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
 from cube.worker.core.reports import is_reflected
+from cube.worker.drains import drain, is_last
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.interruptions import Interruptions
@@ -360,6 +361,9 @@ class WorkerLoop:
                 _ = self._spawn(self._recover(instruction))
             case do.Survey():
                 _ = self._spawn(self._survey(instruction))
+            case do.Drain(name, task_id):
+                local, tell = self._worker.tasks[task_id], self._inputs.put_nowait
+                _ = self._spawn(drain(local, self._drivers[name], self._states, self._clock, tell))
             case do.Probe() if instruction.hooks:
                 _ = self._spawn(self._post_start(instruction))
             case do.Probe():
@@ -652,7 +656,8 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job_type = JobType.SERVICE if job is None else job.spec.type
     uses, digest = state.uses_of(task), state.digest_for(task)
     copies = {} if task.released else launch_copies(state, task)
-    return i.AssignedTask(task, state.group_of(task), job_type, uses, digest, copies)
+    stays = task.may_serve_last and state.level >= DRAIN_LEVEL and is_last(state, task)
+    return i.AssignedTask(task, state.group_of(task), job_type, uses, digest, copies, stays)
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

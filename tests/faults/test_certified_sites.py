@@ -11,7 +11,8 @@ import pytest
 from tests.faults.cluster import Agent
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import Networked, networked
-from tests.faults.test_sites import HOST, IMAGE, JOB, import_proxy
+from tests.faults.proxies import IMAGE, import_proxy
+from tests.faults.test_sites import HOST, JOB
 from tests.support.pebble import Pebble
 from tests.support.programs import require
 

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import io
 import json
-import shutil
 import socket
 import ssl
 import subprocess
 import sys
-import tarfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,13 +18,14 @@ import pytest
 
 from cube.model.network.ingress import INGRESS_JOB
 from tests.faults.cluster import Agent
-from tests.faults.networked import Networked, networked
+from tests.faults.draining import Service, start_caller
+from tests.faults.networked import Networked, add_server, networked
+from tests.faults.proxies import IMAGE, UNVERIFIED_TLS, import_proxy
 from tests.support.programs import require
 from tests.support.site_certificates import signed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 HOST = "shop.example.com"
-IMAGE = "proxy:test"
 
 JOB = """
 name = "shop"
@@ -94,35 +92,6 @@ services:
       traefik.http.services.wiki.loadbalancer.server.port: 8000
       traefik.http.middlewares.login.basicauth.users: admin:hash
 """
-
-
-def import_proxy(engine: str) -> None:
-    """Import a Docker image, tagged IMAGE, that contains busybox and the host's caddy binary."""
-    caddy = shutil.which("caddy")
-    assert caddy is not None
-    client = docker.APIClient(base_url=engine, timeout=120)
-    with contextlib.closing(client):
-        made = client.create_container("busybox")
-        exported = io.BytesIO(b"".join(client.export(made["Id"])))
-        with tarfile.open(fileobj=exported, mode="a") as tar:
-            tar.add(Path(caddy).resolve(), "usr/bin/caddy")
-            for file in libraries(caddy):
-                tar.add(Path(file).resolve(), file.lstrip("/"))
-        client.import_image_from_data(exported.getvalue(), repository="proxy", tag="test")
-        client.remove_container(made["Id"])
-
-
-def libraries(program: str) -> list[str]:
-    """Return the paths of the program's shared libraries, if it has any."""
-    output = subprocess.run(
-        ["ldd", program], capture_output=True, text=True, check=False, timeout=10
-    )
-    return [word for word in output.stdout.split() if word.startswith("/")]
-
-
-# This TLS context accepts any certificate.
-UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 class Site:
@@ -311,6 +280,21 @@ def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop
         shop.run("two")
         shop.cluster.cube("restart", INGRESS_JOB)
     assert failures == []
+
+
+def test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced(shop: Shop) -> None:
+    require("cc")
+    cluster = shop.cluster
+    for agent in cluster.agents:
+        add_server(cluster.network.engine(agent.number))
+    service = Service(cluster, shop.directory, start_caller(cluster, shop.directory), 0)
+    service.deploy()
+    service.wait_until_served()
+    service.roll_out(slow_s=8)
+    for job in (service.name, "caller"):
+        cluster.cube("rm", "--yes", job)
+    assert service.tally.failures == []
+    assert sum(count for kind, count in service.tally.answered.items() if "slow" in kind) == 6
 
 
 def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(

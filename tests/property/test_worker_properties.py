@@ -123,7 +123,7 @@ class World:
             self.check(instruction)
             if isinstance(instruction, do.WakeAt):
                 self.wake_at_ms = instruction.at_ms
-            elif not isinstance(instruction, do.Cancel):
+            elif not isinstance(instruction, do.Cancel | do.Drain):
                 self.under_way.append(instruction)
         self.check_stopped()
         for task in self.leader.state.tasks.values():
@@ -272,7 +272,7 @@ class World:
         self.step(answer)
 
     def carry_out(self, instruction: do.Instruction, how: str) -> i.Input:
-        assert not isinstance(instruction, do.WakeAt | do.Cancel)
+        assert not isinstance(instruction, do.WakeAt | do.Cancel | do.Drain)
         token = instruction.token
         if isinstance(instruction, do.Report):
             if how in ("transient", "permanent"):

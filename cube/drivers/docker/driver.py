@@ -18,7 +18,7 @@ import msgspec
 from cube.drivers.docker import attach, containers, image_store, layers, mesh, networks, restarts
 from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.containers import Attachable
-from cube.drivers.docker.endpoints import endpoints
+from cube.drivers.docker.endpoints import endpoints, traffic_meter
 from cube.drivers.docker.engine.engine import Client, Engine, is_absent
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.hangs import ContainerHung
@@ -73,6 +73,7 @@ from cube.model.storage.operations import Contents
 from cube.ports.clock import Clock
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint
+from cube.ports.traffic import TrafficMeter
 from cube.ports.volumes import AnonymousVolume
 
 __all__ = ["DockerDriver", "DockerSettings"]
@@ -585,6 +586,9 @@ class DockerDriver:
 
     async def endpoints(self, task_id: TaskId, attempt: int, port: int) -> list[Endpoint]:
         return await self._engine.call(lambda c: endpoints(c, self._labels, task_id, attempt, port))
+
+    async def traffic_meter(self, task_id: TaskId, attempt: int) -> TrafficMeter:
+        return await self._engine.call(lambda c: traffic_meter(c, self._labels, task_id, attempt))
 
     async def publisher_of(self, port: int, protocol: Protocol) -> str:
         """Describe the container that publishes a port. See cube.ports.host_ports.PortPublisher."""

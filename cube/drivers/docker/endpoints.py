@@ -7,7 +7,6 @@ one that is bound to the container's loopback address, and nothing that the cont
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,12 +18,12 @@ from cube.drivers.docker.cgroups import cgroup_directories
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import CONTAINER_NETWORK_PREFIX, NodeLabels, Raw
 from cube.drivers.listeners import SocketEndpoint, own_endpoints
+from cube.drivers.traffic import ProcessMeter, enter_network
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.ports.task_sockets import Endpoint
 
 PARTNERS_MAX = 8  # the longest chain of containers that share each other's network
-_CLONE_NEWNET = 0x40000000
 
 
 def endpoints(
@@ -60,6 +59,14 @@ def endpoints(
         raise _unreachable(error.strerror or str(error)) from None
 
 
+def traffic_meter(
+    client: Client, labels: NodeLabels, task_id: TaskId, attempt: int
+) -> ProcessMeter:
+    """Return a container's meter, which sees nothing if the engine runs on another host."""
+    inspected = containers.running(client, labels, task_id, attempt)
+    return ProcessMeter(inspected["State"]["Pid"] if cgroup_directories(inspected) else 0)
+
+
 def _network_owner(client: Client, inspected: Raw) -> Raw:
     """Return the container whose network the inspected one uses, which is usually itself."""
     for _ in range(PARTNERS_MAX):
@@ -72,8 +79,7 @@ def _network_owner(client: Client, inspected: Raw) -> Raw:
 
 def _endpoints_in(namespace: int, addresses: Iterable[str]) -> list[Endpoint]:
     """Move this thread to a network namespace, and create the endpoints there."""
-    if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    enter_network(namespace)
     found: list[Endpoint] = []
     for address in addresses:
         with contextlib.suppress(OSError):  # the kernel may lack IPv6

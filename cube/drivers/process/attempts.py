@@ -159,10 +159,15 @@ class Attempts:
 
     def endpoints(self, identity: Identity, port: int) -> list[Endpoint]:
         """Return the endpoint at which one of the attempt's processes listens on the port, if any."""
+        pid = self.supervisor_pid(identity)
+        return own_endpoints(pid, port) if pid else []
+
+    def supervisor_pid(self, identity: Identity) -> int:
+        """Return the pid of the ancestor of all the attempt's processes, or 0 if it has exited."""
         known = self.read(identity)
         if known is None or known.claim is None or not self.is_supervised(known):
-            return []
-        return own_endpoints(known.claim.supervisor_pid, port)  # it adopts the task's orphans
+            return 0
+        return known.claim.supervisor_pid
 
     def observation(self, identity: Identity, attempt: Attempt | None) -> Observation:
         task_id, number = identity

@@ -39,6 +39,7 @@ from cube.drivers.process.starting import (
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import Order, first
 from cube.drivers.task_files import TaskFiles
+from cube.drivers.traffic import ProcessMeter
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import (
@@ -57,6 +58,7 @@ from cube.model.units import format_size
 from cube.ports.clock import Clock
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint
+from cube.ports.traffic import TrafficMeter
 
 LOG = logging.getLogger(__name__)
 
@@ -550,6 +552,11 @@ class ProcessDriver:
     async def endpoints(self, task_id: TaskId, attempt: int, port: int) -> list[Endpoint]:
         await self._order_of((task_id, attempt))  # fails unless the attempt is running
         return await asyncio.to_thread(self._attempts.endpoints, (task_id, attempt), port)
+
+    @host_errors
+    async def traffic_meter(self, task_id: TaskId, attempt: int) -> TrafficMeter:
+        identity = (task_id, attempt)
+        return ProcessMeter(await asyncio.to_thread(self._attempts.supervisor_pid, identity))
 
     def _end_sessions(self, identity: Identity) -> None:
         """Kill the attempt's exec sessions.

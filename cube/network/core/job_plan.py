@@ -242,6 +242,7 @@ class _JobPartBuilder:
         hostnames: dict[str, tuple[str, ...]] = {}
         backends: list[_Backend] = []
         unhealthy: list[_Backend] = []
+        leaving: list[_Backend] = []
         slots: list[tuple[int, int, str]] = []
         for task in tasks:
             place = self._places.get(task.node_id)
@@ -258,6 +259,8 @@ class _JobPartBuilder:
                 hostnames[address] = self._hostnames(task, group, place)
             if task.desired is not Desired.RUN:
                 slots.append((task.slot, _LEAVING, address))
+                if task.may_serve_last:
+                    leaving.append(_Backend(task, address, place))
             elif task.serving:
                 slots.append((task.slot, _HEALTHY, address))
                 backends.append(_Backend(task, address, place))
@@ -268,7 +271,7 @@ class _JobPartBuilder:
                 if _stays_unhealthy(task, group):
                     unhealthy.append(_Backend(task, address, place))
         # As in Docker, a broken health check must not take the whole service offline.
-        backends = backends or unhealthy
+        backends = backends or leaving or unhealthy
         slots.sort()
         service = Service(
             job_id=self._job.id,

@@ -139,9 +139,7 @@ class JobRouter:
             and self._groups[version][name].ports == group.ports
             for version in versions
         )
-        serving = [
-            (task, ports[task.version])
-            for task in tasks
-            if task.version in ports and task.serving and task.desired is Desired.RUN
-        ]
+        able = [task for task in tasks if task.serving and task.desired is Desired.RUN]
+        able = able or [task for task in tasks if task.may_serve_last]
+        serving = [(task, ports[task.version]) for task in able if task.version in ports]
         return Target(name, group.ports.get(site_port(group), PortSpec()), serving, is_whole_group)

@@ -19,10 +19,11 @@ from cube.worker.core.endings import (
     fail_attempt,
     finish,
     lose_lease,
+    may_drain,
     restart,
     resume,
-    shutdown_delay_ms,
     stop_on_request,
+    withdraw,
 )
 from cube.worker.core.health import POST_START, CheckState
 from cube.worker.core.holds import HOLD, is_on_hold
@@ -72,9 +73,9 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
         lose_lease(local)
         return True
     if local.phase is Phase.WITHDRAWING and (
-        not shutdown_delay_ms(local) or step.lease.is_over(local, step.now_ms)
+        not may_drain(local) or is_on_hold(local, step) or step.lease.is_over(local, step.now_ms)
     ):
-        # Skip the shutdown delay: the task is now being removed, or its lease has run out.
+        # Stop waiting: the task is now being removed, is on hold, or has no lease.
         local.due_ms = None
     if overdue is not None and not local.leftovers and local.phase is not Phase.FAILING:
         fail_attempt(local, overdue, step, kill=False)
@@ -154,6 +155,7 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
                 local.is_hinted = False
                 step.issue(local, lambda t: Inspect(t, local.driver, local.id, local.attempt))
         case Phase.WITHDRAWING:
+            withdraw(local)
             local.enter(Phase.STOPPING)
             return True
         case Phase.FAILING | Phase.STOPPING:

@@ -13,7 +13,6 @@ state, so it is carried out exactly once even if the agent dies and restarts in 
 from __future__ import annotations
 
 import signal
-from typing import assert_never
 
 import msgspec
 
@@ -27,9 +26,10 @@ from cube.model.lifecycle import (
     VANISHED,
     TaskState,
 )
-from cube.model.reasons import StopReason, TaskReason, gave_up, restarting
+from cube.model.reasons import TaskReason, gave_up, is_planned, restarting
 from cube.model.units import format_duration, format_size
 from cube.worker.core.holds import HOLD, is_on_hold
+from cube.worker.core.instructions import Drain
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
 from cube.worker.core.step import StepContext
@@ -49,53 +49,10 @@ SIGNAL_MAX = 64
 INTERRUPTION_PAUSE_MS = 1_000
 
 
-def shutdown_delay_ms(local: LocalTask) -> int:
-    """Return the delay between removing the task from discovery and sending its stop signal."""
-    if local.task is None or local.is_stopping_quietly:
-        return 0
-    return local.group.shutdown_delay_ms if _is_planned(local.task.stop_reason) else 0
-
-
-def _is_planned(reason: StopReason) -> bool:
-    """Return True if the group's shutdown delay applies when a task is stopped for this reason.
-
-    The delay protects clients that have just looked up the task's address. There is no delay for
-    `cube stop`, for removing a job or for stopping a lost task.
-    """
-    match reason:
-        case (
-            StopReason.SCALE_DOWN
-            | StopReason.UPDATE
-            | StopReason.ROLLOUT
-            | StopReason.DRAIN
-            | StopReason.REBALANCE
-            | StopReason.PREEMPTED
-            | StopReason.NOT_ELIGIBLE
-            | StopReason.GROUP_REMOVED
-        ):
-            return True
-        case (
-            StopReason.NONE
-            | StopReason.DRAIN_DEADLINE
-            | StopReason.DUPLICATE
-            | StopReason.REPLACED
-            | StopReason.LOST
-            | StopReason.FAILED
-            | StopReason.REJECTED
-            | StopReason.PARTNER_MOVED
-            | StopReason.VOLUME_MOVED
-            | StopReason.VOLUME_RESTORED
-            | StopReason.VOLUME_FAILED_OVER
-            | StopReason.TASK_STOPPED
-            | StopReason.JOB_STOPPED
-            | StopReason.JOB_DELETED
-            | StopReason.RUN_REPLACED
-            | StopReason.RUN_OVER
-            | StopReason.OTHER
-        ):
-            return False
-        case _:
-            assert_never(reason)
+def may_drain(local: LocalTask) -> bool:
+    """Return True if the task may finish its requests before it gets its stop signal."""
+    task = local.task
+    return task is not None and not local.is_stopping_quietly and is_planned(task.stop_reason)
 
 
 def stop_on_request(local: LocalTask, step: StepContext) -> None:
@@ -112,11 +69,19 @@ def stop_on_request(local: LocalTask, step: StepContext) -> None:
             local.view = msgspec.structs.replace(view, exit_code=None)
         _remove(local)
         return
-    delay_ms = shutdown_delay_ms(local) if is_serving else 0
-    if delay_ms:
-        local.enter(Phase.WITHDRAWING, step.now_ms + delay_ms)
+    if is_serving and may_drain(local):
+        local.enter(Phase.WITHDRAWING, step.now_ms + local.group.drain_ms_max)
+        step.instructions.append(Drain(local.driver, local.id))
     else:
         local.enter(Phase.STOPPING)
+    if local.is_last and local.phase is Phase.WITHDRAWING:
+        local.set_status(TaskState.STOPPING, reason=TaskReason.LAST_REPLICA)
+    else:
+        withdraw(local)
+
+
+def withdraw(local: LocalTask) -> None:
+    """Report that the task is stopping, which takes even a last replica out of service."""
     if local.task is not None and not local.is_stopping_quietly:
         local.set_status(TaskState.STOPPING, reason=local.task.desired_reason)
 

@@ -23,6 +23,9 @@ class AssignedTask(msgspec.Struct, frozen=True):
     uses: dict[str, int] = {}
     digest: str = ""  # image digest of the job version; empty until a node reports one
     copies: dict[str, LaunchCopy] = {}  # see cube.model.volume_contents.launch_copies
+    is_last: bool = (
+        False  # whether it is to stop, but serves because no other task of its group does
+    )
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +62,13 @@ class Observed(msgspec.Struct, frozen=True):
 
     driver: str
     observation: Observation
+
+
+class Drained(msgspec.Struct, frozen=True):
+    """A notification that a task may be taken out of service, and perhaps also be stopped."""
+
+    task_id: TaskId
+    may_stop: bool
 
 
 class Doubted(msgspec.Struct, frozen=True):
@@ -143,6 +153,7 @@ Input = (
     Assignments
     | Recovered
     | Observed
+    | Drained
     | Doubted
     | Surveyed
     | InstructionDone

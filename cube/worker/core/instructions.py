@@ -1,7 +1,7 @@
 """The instructions that the worker's state machine issues.
 
-Instructions run concurrently. Each is answered by one input with the same token, except for WakeAt
-and Cancel, which have no answer.
+Instructions run concurrently. Each is answered by one input with the same token, except for WakeAt,
+Cancel and Drain, which have no token.
 """
 
 from __future__ import annotations
@@ -74,6 +74,16 @@ class Inspect(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         return f"inspect {self.task_id} attempt {self.attempt}"
+
+
+class Drain(msgspec.Struct, frozen=True):
+    """An instruction to watch a task's connections, and to send Drained inputs as they finish."""
+
+    driver: str
+    task_id: TaskId
+
+    def describe(self) -> str:
+        return f"drain {self.task_id}"
 
 
 class Stop(msgspec.Struct, frozen=True):
@@ -169,4 +179,4 @@ class WakeAt(msgspec.Struct, frozen=True):
 
 
 DriverInstruction = Prepare | Start | Inspect | Stop | Kill | Remove
-Instruction = Recover | Survey | DriverInstruction | Cancel | Probe | Report | WakeAt
+Instruction = Recover | Survey | DriverInstruction | Cancel | Drain | Probe | Report | WakeAt

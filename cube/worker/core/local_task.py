@@ -37,7 +37,7 @@ class Phase(enum.Enum):
     # the attempt is running; it is inspected whenever the driver signals a change
     RUNNING = "running"
     FAILING = "failing"  # the attempt has failed (see `cause`) and is being stopped or killed
-    WITHDRAWING = "withdrawing"  # waiting for the shutdown_delay to pass before a planned stop
+    WITHDRAWING = "withdrawing"  # finishing its requests before a planned stop (see draining.py)
     STOPPING = "stopping"
     REMOVING = "removing"
     DONE = "done"
@@ -92,6 +92,7 @@ class LocalTask:
     # be using its ports
     was_started: bool = False
     is_hinted: bool = False
+    is_last: bool = False  # see AssignedTask.is_last
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task

@@ -29,7 +29,7 @@ from cube.worker.core import time_limits
 from cube.worker.core.adopt import adopt, compare, local_of, stray_of
 from cube.worker.core.advance import advance
 from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
-from cube.worker.core.endings import finish
+from cube.worker.core.endings import finish, withdraw
 from cube.worker.core.health import changed_checks
 from cube.worker.core.holds import may_use
 from cube.worker.core.instructions import Instruction, Survey, WakeAt
@@ -172,6 +172,8 @@ class Worker:
                 self._on_recovered(item)
             case i.Observed():
                 self._on_observed(item)
+            case i.Drained():
+                self._on_drained(item)
             case i.Doubted():
                 self._doubt(item.driver)
             case i.Surveyed():
@@ -233,6 +235,7 @@ class Worker:
 
     def _on_new(self, item: i.AssignedTask) -> None:
         local = local_of(item)
+        local.is_last = item.is_last
         self._tasks[local.id] = local
         self._touch(local.id)
         driver = self._drivers.get(local.driver)
@@ -268,6 +271,7 @@ class Worker:
         local.job_type = item.job_type
         local.uses = item.uses
         local.digest = item.digest
+        local.is_last = item.is_last
         if local.driver not in self._drivers:
             self._handle_missing_driver(local, item.task)
         if item.group is not None and item.group is not local.group:
@@ -408,9 +412,17 @@ class Worker:
             # before Start returns, and the notification is only sent once.
             local.is_hinted = True
         elif local.phase is Phase.WITHDRAWING and seen.state is not RunState.RUNNING:
-            # The task has already exited, so skip the rest of the shutdown delay.
+            # The task has already exited, so there is nothing to wait for.
             local.due_ms = None
         self._touch(local.id)
+
+    def _on_drained(self, item: i.Drained) -> None:
+        local = self._tasks.get(item.task_id)
+        if local is not None and local.phase is Phase.WITHDRAWING:
+            withdraw(local)
+            if item.may_stop:
+                local.due_ms = None
+            self._touch(local.id)
 
     def _on_instruction_failed(self, failure: i.InstructionFailed) -> None:
         name = self._context.recoveries.pop(failure.token, None)

@@ -136,6 +136,21 @@ def test_task_is_removed_from_endpoints_as_soon_as_it_is_asked_to_stop() -> None
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
 
 
+def test_replaced_task_stays_an_endpoint_until_its_signal_only_if_no_other_task_serves() -> None:
+    cluster = shop("n1")
+    one, two = cluster.run("shop", "db", "n1", "n1")
+    last = (Endpoint(address(two, 1)),)
+    cluster.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(one.id, "update"),)))
+    assert cluster.service("n1", "shop", "db").endpoints == last
+    cluster.report(one, "stopping")
+    cluster.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(two.id, "update"),)))
+    assert cluster.service("n1", "shop", "db").endpoints == last
+    cluster.report(two, "stopping", reason="last_replica")
+    assert cluster.service("n1", "shop", "db").endpoints == last
+    cluster.report(two, "stopping", reason="update")
+    assert cluster.service("n1", "shop", "db").endpoints == ()
+
+
 def test_suspect_nodes_are_excluded_from_endpoints_unless_no_other_nodes_remain() -> None:
     cluster = shop("n1", "n2", "n3")
     one, two = cluster.run("shop", "db", "n1", "n2")

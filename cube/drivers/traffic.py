@@ -1,0 +1,163 @@
+"""Read a task's incoming TCP connections from the kernel. See cube.ports.traffic and sock_diag(7)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import ipaddress
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from cube.drivers.listeners import descriptors
+from cube.ports.traffic import Connection, Traffic
+
+SOCKETS_MAX = 20_000  # reading more would keep the agent busy
+_CLONE_NEWNET = 0x40000000
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP, _ERROR, _DONE, _INFO = 4, 20, 0x301, 2, 3, 2
+_LISTEN = 10
+# ESTABLISHED, FIN_WAIT1, CLOSE_WAIT and LAST_ACK: the states in which a reply may be unfinished
+_STATES = sum(1 << state for state in (1, 4, 8, 9, _LISTEN))
+_HEADER = struct.Struct("=IHH8x")  # nlmsghdr
+_MESSAGE = struct.Struct("=BB2x2s2x16s16s16xI8xI")  # inet_diag_msg
+_TCP_INFO = struct.Struct("=44xI4xI88xI4xII")
+
+
+class _Socket(NamedTuple):
+    is_listener: bool
+    port: bytes
+    address: ipaddress.IPv4Address | ipaddress.IPv6Address  # a listener's own, or else the peer's
+    inode: int
+    unread_bytes: int
+    sent_ms: int
+    received_ms: int
+    unsent_bytes: int
+    segments_in: int  # only those with data
+    segments_out: int
+
+
+class ProcessMeter:
+    """The meter of the task whose first process is `pid`. With a `pid` of 0, it sees nothing."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._own_ports: set[bytes] | None = None
+
+    async def read(self) -> Traffic | None:
+        try:
+            return await asyncio.to_thread(self._read) if self._pid else None
+        except (OSError, struct.error):  # the agent is not root, or the kernel is too old
+            return None
+
+    def _read(self) -> Traffic:
+        with open(f"/proc/{self._pid}/ns/net", "rb") as namespace:
+            is_shared = os.path.samestat(os.fstat(namespace.fileno()), os.stat("/proc/self/ns/net"))
+            # use a throwaway thread, because the thread stays in the namespace
+            with ThreadPoolExecutor(1) as pool:
+                found = pool.submit(_sockets, None if is_shared else namespace.fileno()).result()
+        if is_shared:
+            ports = self._ports_among(found)
+        else:  # this leaves out health checks, and the engine's resolver
+            found = [one for one in found if not one.address.is_loopback]
+            ports = {one.port for one in found if one.is_listener}
+        incoming = [one for one in found if one.port in ports and not one.is_listener]
+        is_tied = any(one.sent_ms == one.received_ms for one in incoming)
+        prompt = self._prompt_repliers() if is_tied else set()
+        connections = [
+            Connection(str(one.address), one.received_ms, one.sent_ms, _owes_reply(one, prompt))
+            for one in incoming
+        ]
+        return Traffic(bool(ports), None if is_shared else self._accepted(), tuple(connections))
+
+    def _ports_among(self, found: list[_Socket]) -> set[bytes]:
+        """Return the ports on which the task listens in the host's network."""
+        if self._own_ports is None:
+            links = set(descriptors(self._pid))
+            listeners = (one for one in found if one.is_listener)
+            self._own_ports = {one.port for one in listeners if f"socket:[{one.inode}]" in links}
+        return self._own_ports
+
+    def _prompt_repliers(self) -> set[int]:
+        """Return the inodes of the sockets that are in the kernel's "pingpong" mode.
+
+        A socket enters it by replying promptly, and leaves it if a request waits for 40 ms.
+        """
+        found = set()
+        for table in ("tcp", "tcp6"):
+            path = f"/proc/{self._pid}/net/{table}"
+            with contextlib.suppress(FileNotFoundError), open(path) as lines:
+                rows = map(str.split, lines)
+                found |= {int(row[9]) for row in rows if len(row) > 14 and int(row[14]) & 1}
+        return found
+
+    def _accepted(self) -> int:
+        with open(f"/proc/{self._pid}/net/snmp") as lines:
+            names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+        return int(values[names.index("PassiveOpens")])
+
+
+def _owes_reply(one: _Socket, prompt_repliers: set[int]) -> bool:
+    if one.unread_bytes > 1 or one.unsent_bytes > 1:  # a FIN counts as one byte
+        return True
+    if not (one.segments_in and one.segments_out):
+        return one.segments_in > 0
+    if one.received_ms == one.sent_ms:  # the kernel's clock ticks only every few milliseconds
+        return one.inode not in prompt_repliers
+    return one.received_ms < one.sent_ms
+
+
+def enter_network(namespace: int) -> None:
+    """Move this thread to the network namespace with the given descriptor."""
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _sockets(namespace: int | None) -> list[_Socket]:
+    if namespace is not None:
+        enter_network(namespace)
+    found: list[_Socket] = []
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            request = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, _INFO, _STATES)
+            kernel.send(
+                _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP) + request
+            )
+            for message in _replies(kernel):
+                found.append(_parse(message))
+                if len(found) > SOCKETS_MAX:
+                    raise OSError("too many sockets")
+    return found
+
+
+def _replies(kernel: socket.socket) -> Iterator[bytes]:
+    while True:
+        data, at = kernel.recv(1 << 16), 0
+        while at < len(data):
+            length, kind, _ = _HEADER.unpack_from(data, at)
+            body = data[at + _HEADER.size : at + length]
+            if kind in (_ERROR, _DONE):
+                if any(body[:4]):
+                    raise OSError("the kernel does not list TCP sockets")
+                return
+            yield body
+            at += _aligned(length)
+
+
+def _parse(message: bytes) -> _Socket:
+    family, state, port, own, peer, unread_bytes, inode = _MESSAGE.unpack_from(message)
+    packed = own if state == _LISTEN else peer
+    address = ipaddress.ip_address(packed[:4] if family == socket.AF_INET else packed)
+    address = getattr(address, "ipv4_mapped", None) or address
+    at = _MESSAGE.size
+    while (attribute := struct.unpack_from("=HH", message, at))[1] != _INFO:
+        at += _aligned(attribute[0])
+    info = _TCP_INFO.unpack_from(message, at + 4)
+    return _Socket(state == _LISTEN, port, address, inode, unread_bytes, *info)
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3

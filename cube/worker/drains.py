@@ -1,0 +1,67 @@
+"""Watch a task's connections until it may get its stop signal. See cube.worker.core.draining."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import DriverFailed
+from cube.model.network.addressing import task_address
+from cube.model.network.ingress import INGRESS_JOB
+from cube.model.task import Task
+from cube.ports.clock import Clock
+from cube.ports.driver import Driver
+from cube.ports.traffic import Traffic, TrafficWatcher
+from cube.worker.core.draining import HANDOVER_MS, Drain
+from cube.worker.core.inputs import Drained
+from cube.worker.core.local_task import LocalTask, Phase
+
+POLL_INTERVAL_S = 0.1
+METER_TIMEOUT_S = 5.0  # the stop has its own way of dealing with a slow engine
+
+
+async def drain(
+    local: LocalTask, driver: Driver, states: States, clock: Clock, tell: Callable[[Drained], None]
+) -> None:
+    """Tell the worker when to withdraw and stop the task. Return early if it has moved on."""
+    task, group, start_ms = local.task, local.group, clock.monotonic_ms()
+    meter = None
+    if isinstance(driver, TrafficWatcher):
+        with contextlib.suppress(DriverFailed, TimeoutError):
+            async with asyncio.timeout(METER_TIMEOUT_S):
+                meter = await driver.traffic_meter(local.id, local.attempt)
+
+    async def until(is_done: Callable[[Traffic | None, int], bool]) -> None:
+        while local.phase is Phase.WITHDRAWING:
+            if is_done(await meter.read() if meter else None, clock.monotonic_ms()):
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    limit_ms, proxies = group.stop_timeout_ms, _proxies(states.state)
+    if task is not None and local.is_last:
+        await until(Drain(group, start_ms, limit_ms).may_withdraw)
+        tell(Drained(local.id, may_stop=False))
+        if is_last(states.state, task):  # any further wait is downtime
+            limit_ms, proxies = min(limit_ms, HANDOVER_MS) if group.ingress else 0, set()
+    await until(Drain(group, clock.monotonic_ms(), limit_ms, proxies).is_over)
+    tell(Drained(local.id, may_stop=True))
+
+
+def is_last(state: ClusterState, task: Task) -> bool:
+    """Return True if no task that is to stay serves the task's group."""
+    return not any(
+        other.group == task.group and other.serving and not other.stop_reason
+        for other in state.tasks_of_job(task.job_id)
+    )
+
+
+def _proxies(state: ClusterState) -> set[str]:
+    job = state.job_named(INGRESS_JOB)
+    return {
+        task_address(state.settings.network.range, node.number, task.number)
+        for task in (state.tasks_of_job(job.id) if job else ())
+        if task.number and not task.ended and (node := state.nodes.get(task.node_id))
+    }

@@ -1,0 +1,50 @@
+"""Tests that the meter tells a real connection that awaits a reply from one that has got it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from cube.drivers.traffic import ProcessMeter
+
+Ends = dict[str, socket.socket]
+
+
+@pytest.fixture
+def ends() -> Iterator[Ends]:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname(), 10, ("127.0.0.77", 0)) as client,
+        listener.accept()[0] as server,
+    ):
+        yield {"c": client, "s": server}
+
+
+async def owed() -> list[bool]:
+    await asyncio.sleep(0.3)  # the connection must be older than the kernel's delayed ACK
+    traffic = await ProcessMeter(os.getpid()).read()
+    assert traffic is not None
+    assert (traffic.is_listening, traffic.accepted) == (True, None)
+    return [one.owes_reply for one in traffic.connections if one.client == "127.0.0.77"]
+
+
+@pytest.mark.parametrize("speakers", ["", "s", "c", "cs", "csc", "cscs", "cscscsc", "cscscscs"])
+async def test_connection_owes_a_reply_if_the_client_spoke_last(ends: Ends, speakers: str) -> None:
+    for speaker in speakers:
+        ends[speaker].sendall(b"hello")
+        ends["s" if speaker == "c" else "c"].recv(5)
+    assert await owed() == [speakers.endswith("c")]
+
+
+async def test_connection_owes_a_reply_while_the_client_is_slow_to_read(ends: Ends) -> None:
+    ends["s"].setblocking(False)
+    ends["s"].send(bytes(32 << 20))
+    assert await owed() == [True]
+
+
+async def test_meter_without_a_process_sees_nothing() -> None:
+    assert await ProcessMeter(0).read() is None

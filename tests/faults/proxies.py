@@ -1,0 +1,44 @@
+"""The image of the proxy, and a TLS context for its clients."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import shutil
+import ssl
+import subprocess
+import tarfile
+from pathlib import Path
+
+import docker
+
+IMAGE = "proxy:test"
+
+
+def import_proxy(engine: str) -> None:
+    """Import a Docker image, tagged IMAGE, that contains busybox and the host's caddy binary."""
+    caddy = shutil.which("caddy")
+    assert caddy is not None
+    client = docker.APIClient(base_url=engine, timeout=120)
+    with contextlib.closing(client):
+        made = client.create_container("busybox")
+        exported = io.BytesIO(b"".join(client.export(made["Id"])))
+        with tarfile.open(fileobj=exported, mode="a") as tar:
+            tar.add(Path(caddy).resolve(), "usr/bin/caddy")
+            for file in libraries(caddy):
+                tar.add(Path(file).resolve(), file.lstrip("/"))
+        client.import_image_from_data(exported.getvalue(), repository="proxy", tag="test")
+        client.remove_container(made["Id"])
+
+
+def libraries(program: str) -> list[str]:
+    """Return the paths of the program's shared libraries, if it has any."""
+    output = subprocess.run(
+        ["ldd", program], capture_output=True, text=True, check=False, timeout=10
+    )
+    return [word for word in output.stdout.split() if word.startswith("/")]
+
+
+# This TLS context accepts any certificate.
+UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE

@@ -1,0 +1,137 @@
+"""Tests for the wait between a planned stop and the task's stop signal."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from cube.model.job import DriverName, PortSpec
+from cube.model.launch import RunState
+from cube.model.lifecycle import TaskState
+from cube.ports.traffic import Connection, Traffic
+from cube.worker.core.draining import Drain
+from tests.fakes.driver import FakeDriver
+from tests.fakes.worker_world import NODE, World, in_world
+from tests.support import builders
+
+LIMIT_MS = 30_000
+CLIENT, PROXY = "10.0.0.1", "10.0.0.2"
+PORTS = {"http": PortSpec(target=80)}
+
+Scene = Callable[[int], Traffic | None]  # the traffic at each time since the stop
+
+
+def one(received_ms: int, sent_ms: int, client: str = CLIENT) -> Traffic:
+    return Traffic(True, 0, (Connection(client, received_ms, sent_ms, received_ms < sent_ms),))
+
+
+def quiet(_: int) -> Traffic:
+    return Traffic(True, 0)
+
+
+def slow_request(at: int) -> Traffic:
+    return one(at + 500, at + 501) if at < 25_000 else quiet(at)
+
+
+def stream(at: int) -> Traffic:
+    return one(at + 500, at % 1000) if at < 7_000 else quiet(at)
+
+
+def busy_pool(at: int) -> Traffic:
+    return one(at % 200 + 2, at % 200 + 1)
+
+
+def first_ms(decide: Callable[[Traffic | None, int], bool], scene: Scene) -> int:
+    return next(at for at in itertools.count(0, 100) if decide(scene(at), at))
+
+
+@pytest.mark.parametrize(
+    ("scene", "group", "signal_ms"),
+    [
+        pytest.param(lambda _: Traffic(False, 0), {}, 0, id="no server"),
+        pytest.param(quiet, {}, 500, id="server without ports"),
+        pytest.param(lambda at: Traffic(True, min(at, 1_200)), {}, 1_700, id="late withdrawal"),
+        pytest.param(lambda at: Traffic(True, at), {}, 5_000, id="endless arrivals"),
+        pytest.param(slow_request, {}, 25_000, id="slow request"),
+        pytest.param(stream, {}, 7_000, id="streamed reply"),
+        pytest.param(lambda at: one(at, at + 1), {}, LIMIT_MS, id="endless request"),
+        pytest.param(lambda at: one(at + 9_001, at + 9_000), {}, 500, id="idle pool"),
+        pytest.param(busy_pool, {}, 600, id="busy pool"),
+        pytest.param(lambda at: one(at + 70_000, at + 90_000), {}, 500, id="one-way protocol"),
+        pytest.param(
+            lambda at: one(at + 9_001, at + 9_000, PROXY) if at < 4_000 else quiet(at),
+            {},
+            4_000,
+            id="paused reply through a site",
+        ),
+        pytest.param(quiet, {"shutdown_delay_ms": 40_000}, 40_000, id="long delay"),
+        pytest.param(quiet, {"shutdown_delay_ms": 100}, 100, id="short delay"),
+        pytest.param(slow_request, {"shutdown_delay_ms": 100}, 25_000, id="delay and request"),
+        pytest.param(lambda _: None, {"ports": PORTS}, 2_000, id="unseen server"),
+        pytest.param(lambda _: None, {}, 0, id="unseen task"),
+        pytest.param(lambda _: Traffic(True, None), {}, 2_000, id="host network"),
+        pytest.param(
+            lambda _: Traffic(True, None), {"driver": DriverName.PROCESS}, 0, id="process"
+        ),
+    ],
+)
+def test_withdrawn_task_is_signalled_once_its_requests_have_finished(
+    scene: Scene, group: dict[str, Any], signal_ms: int
+) -> None:
+    spec = builders.group(**{"driver": DriverName.DOCKER, "ports": {}} | group)
+    assert first_ms(Drain(spec, 0, LIMIT_MS, {PROXY}).is_over, scene) == signal_ms
+
+
+@pytest.mark.parametrize(
+    ("scene", "withdrawal_ms"),
+    [
+        (quiet, 0),
+        (lambda _: None, 0),
+        (lambda _: one(3, 5), 0),
+        (busy_pool, 200),
+        (slow_request, 25_000),
+        (stream, 7_000),
+        (lambda at: one(at + 200, at + 201), LIMIT_MS),
+    ],
+)
+def test_last_replica_waits_only_for_slow_requests(scene: Scene, withdrawal_ms: int) -> None:
+    assert first_ms(Drain(builders.group(), 0, LIMIT_MS).may_withdraw, scene) == withdrawal_ms
+
+
+class Meter:
+    traffic = slow_request(0)
+
+    async def read(self) -> Traffic:
+        return self.traffic
+
+
+@pytest.mark.parametrize(("count", "stays_in_service"), [(1, True), (2, False)])
+def test_only_the_last_replica_stays_in_service_while_it_finishes_a_request(
+    count: int, stays_in_service: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    meter = Meter()
+
+    class MeteredDriver(FakeDriver):
+        async def traffic_meter(self, *_: object) -> Meter:
+            return meter
+
+    monkeypatch.setattr("tests.fakes.worker_world.FakeDriver", MeteredDriver)
+
+    async def scenario(world: World) -> None:
+        ids = world.run(count=count, env={"FAKE_IGNORE_SIGTERM": "1"})
+        for id_ in ids:
+            await world.until_state(id_, TaskState.RUNNING)
+        world.stop(ids[0], "update")
+        await world.pass_ms(9_000)
+        assert world.task(ids[0]).may_serve_last == stays_in_service
+        meter.traffic = quiet(0)
+        await world.pass_ms(500)
+        assert not world.task(ids[0]).may_serve_last
+        await world.pass_ms(9_000)
+        assert world.host.attempts[NODE, ids[0]].seen.state is RunState.RUNNING
+        await world.until(lambda: world.task(ids[0]).ended, 1_000)
+
+    in_world(scenario)
