@@ -18,6 +18,7 @@ from cube.model.events import TaskEvent
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.next_images import wanted_pull
 from cube.model.outcome import Done, Outcome, PlanApplied
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -31,7 +32,6 @@ from cube.model.task import Task
 from cube.scheduler.move_targets import running_batch_task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.precheck import draining_nodes
-from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.volume_drains import possible_moves
@@ -217,14 +217,10 @@ class Simulation:
         return bool(reports)
 
     def _simulate_pulls(self, job_ids: list[JobId]) -> bool:
-        """Make nodes report that they have the images of the jobs' updates. Return True if any did."""
+        """Make nodes report that they have the images that tasks wait for. Return True if any did."""
         state = self.state
-        pulls = {
-            (task.node_id, job.id, task.group, job.version)
-            for job_id in job_ids
-            if (job := state.jobs.get(job_id)) is not None
-            for task in awaited_pulls(state, job, state.tasks_of_job(job_id))
-        }
+        ids = [*state.pulling, *(id_ for job_id in job_ids for id_ in state.ids_of_job(job_id))]
+        pulls = {pull for id_ in ids if (pull := wanted_pull(state, state.tasks[id_]))}
         for pull in sorted(pulls):
             self.do(c.ReportImage(*pull))
         return bool(pulls)

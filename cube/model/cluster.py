@@ -432,6 +432,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     tasks_by_state: immutables.Map[TaskState, immutables.Map[TaskId, None]] = immutables.Map()
     # preempted tasks whose resources have not yet been released
     preempted: immutables.Map[TaskId, None] = immutables.Map()
+    pulling: immutables.Map[TaskId, None] = immutables.Map()  # see Task.awaits_pull
     reserved: immutables.Map[NodeId, Resources] = immutables.Map()
     ports: immutables.Map[str, immutables.Map[int, TaskId]] = immutables.Map()
     # For each node, a bitmap of the addresses in its subnet (Task.number) that unreleased tasks

@@ -34,6 +34,7 @@ OLDEST_LEVEL = 4
 SINCE: dict[str, int] = {
     "AdoptVolume": 5,
     "AnnounceShutdown": 5,
+    "ApplyPlan.pulls": 5,
     "DockerOptions.metadata": 5,
     "DockerOptions.volumes": 5,
     "Enrolled": 5,
@@ -59,6 +60,7 @@ SINCE: dict[str, int] = {
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
     "PathReport.mtus": 5,
+    "PlannedPull": 5,
     "PortSpec.any_host": 5,
     "RecordStandbyRound.deleted": 5,
     "RecordStandbyRound.image_differs": 5,

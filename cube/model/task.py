@@ -43,16 +43,27 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
     message: str = ""
 
 
-class NextImage(msgspec.Struct, frozen=True, gc=False):
-    """The result of pulling a newer job version's image on a task's node.
+PULLING = "pulling"  # the code of a pull without a result, in NextImage and in `cube why`
 
-    `code` and `message` are empty if the pull succeeded.
+
+class NextImage(msgspec.Struct, frozen=True, gc=False):
+    """The pull of the image for a task's replacement. See cube.model.next_images.
+
+    `code` and `message` are empty if the pull succeeded. `node_id` and `group` are set only if the
+    scheduler requested the pull. `tried` lists the nodes that it asked before, in vain.
     """
 
     version: int
     at_ms: int
     code: str = ""
     message: str = ""
+    node_id: NodeId = NodeId("")
+    group: str = ""
+    tried: tuple[NodeId, ...] = ()
+
+    @property
+    def has_failed(self) -> bool:
+        return self.code not in ("", PULLING)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -146,6 +157,11 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.desired is Desired.RUN or self.released:
             return False
         return self.state not in ENDED or self.state is TaskState.LOST
+
+    @property
+    def awaits_pull(self) -> bool:
+        """Return True if the node that was asked to pull the replacement's image has yet to answer."""
+        return self.next_image is not None and self.next_image.code == PULLING and self.live
 
     @property
     def is_given_up(self) -> bool:

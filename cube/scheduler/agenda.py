@@ -322,7 +322,7 @@ def _jobs_of(state: ClusterState, plan: ApplyPlan) -> frozenset[JobId]:
     job_ids.update(step.job_id for step in plan.run_steps)
     job_ids.update(JobId(verdict.job_id) for verdict in plan.deployments)
     changed = (*(stop.task_id for stop in plan.stops), *(id_ for id_, _ in plan.updates))
-    for task_id in (*changed, *plan.reaps):
+    for task_id in (*changed, *plan.reaps, *(pull.task_id for pull in plan.pulls)):
         task = state.tasks.get(task_id)
         if task is not None:
             job_ids.add(task.job_id)

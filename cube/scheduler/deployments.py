@@ -10,6 +10,7 @@ from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
+from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
@@ -58,11 +59,11 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
         if failure:
             _fail(draft, deployment, failure, [group_pass.group])
             return
-    for task in draft.awaited_pulls if draft.waits_for_pulls else ():
-        if (pull := failed_pull(job, task)) is not None:
-            where = draft.state.name_of_node(task.node_id)
-            message = f"{task.name} was left running on {where}: {pull.message}"
-            _fail(draft, deployment, message, [job.spec.groups[task.group]])
+    for pull in draft.pulls:
+        if pull.failure and pull.version == job.version and pull.reason is not StopReason.DRAIN:
+            where = draft.state.name_of_node(pull.task.node_id)
+            message = f"{pull.task.name} was left running on {where}: {pull.failure.message}"
+            _fail(draft, deployment, message, [job.spec.groups[pull.group]])
             return
     _watch_deadline(draft, deployment, passes)
 
@@ -259,12 +260,21 @@ def progress_ms(state: ClusterState, job: Job, tasks: Sequence[Task]) -> int:
     During an expected delay, the result is the future time at which the delay should end.
     """
     found = max([task_progress_ms(job, task) for task in tasks], default=0)
+    found = max([found, *[_pulled_ms(job, task) for task in tasks if task.next_image]])
     deployment = job.deployment
     if deployment is not None and _is_pulling_ahead(state, job, tasks):
         found = max(found, deployment.clock_at_ms + PULL_MS_MAX)
     if deployment is None or not deployment.may_go_back:
         return found
     return max(found, _dependencies_ready_ms(state, job))
+
+
+def _pulled_ms(job: Job, task: Task) -> int:
+    """Return when a pull for the newest version ended or must end, or 0 if it does not count."""
+    pull = task.next_image
+    if pull is None or pull.version != job.version:
+        return 0
+    return pull.at_ms + (PULL_MS_MAX if task.awaits_pull else 0)
 
 
 def _is_pulling_ahead(state: ClusterState, job: Job, tasks: Sequence[Task]) -> bool:
@@ -282,8 +292,7 @@ def task_progress_ms(job: Job, task: Task) -> int:
     if task.desired is not Desired.RUN:
         return _expected_exit_ms(job, task)
     if not up_to_date(job, task):
-        pull = task.next_image
-        return 0 if pull is None or pull.code else pull.at_ms
+        return 0
     group = job.spec.groups.get(task.group)
     if task.ended or group is None:
         return task.finished_at_ms if task.state is TaskState.COMPLETED else 0

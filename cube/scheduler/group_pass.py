@@ -457,9 +457,6 @@ class GroupPass:
         )
         for step in steps:
             if step.how is StepAction.STOP:
-                if step.reason is StopReason.UPDATE and step.task.serving and draft.awaited_pulls:
-                    draft.waits_for_pulls = True
-                    continue
                 draft.stops.append((step.task.id, step.reason))
                 if step.reason is StopReason.NOT_ELIGIBLE:
                     self._misplaced_tasks.promise(step.task)

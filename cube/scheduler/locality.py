@@ -15,7 +15,7 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.next_images import has_next_image
+from cube.model.next_images import STOPS_AFTER_PULL, node_with_image
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with, volumes_of
 from cube.model.task import Task
@@ -182,7 +182,7 @@ def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) 
     """Place tasks where their old containers or new images are, if those nodes can take them."""
     requests = []
     for request in draft.requests:
-        homes = _container_homes(draft, request, by_group.get(request.group, ()))
+        homes = _container_homes(draft, request, by_group)
         if homes:
             requests.append(_pin_request(request, list(homes.items())))
             others = tuple(slot for slot in request.slots if slot not in homes)
@@ -193,24 +193,48 @@ def pin_to_containers(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) 
 
 
 def _container_homes(
-    draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task]
+    draft: WorkDraft, request: PlacementRequest, by_group: Mapping[str, Sequence[Task]]
 ) -> dict[int, NodeId]:
-    if request.only_on or request.replaces or request.spec.partner or not request.reason:
+    if request.only_on or request.replaces or request.spec.partner:
         return {}
+    # A renamed group's first tasks follow those of the removed group.
+    removed = [name for name in by_group if name not in draft.job.spec.groups]
+    if not (request.reason or removed):
+        return {}
+    version = request.version or draft.job.version
+    tasks = [task for name in removed for task in by_group[name] if not task.live]
+    tasks = [task for task in tasks if node_with_image(task, request.group, version)]
+    tasks += by_group.get(request.group, ())
     last = {task.slot: task for task in sorted(tasks, key=lambda task: task.fence)}
     context = filters.Context(draft.state, request.spec, draft.now_ms, on_node=request.on_node)
-    version = request.version or draft.job.version
     return {
         slot: node.id
         for slot in request.slots
         if (task := last.get(slot)) is not None
-        and (
-            (task.stop_reason is StopReason.UPDATE and has_next_image(task, version))
-            or (is_resumable(draft.job, task, version) and may_keep_data(draft.state, task))
-        )
-        and (node := draft.state.nodes.get(task.node_id)) is not None
+        and (node_id := _container_home(draft, request, task, version)) is not None
+        and (node := draft.state.nodes.get(node_id)) is not None
         and not any(filters.reasons(context, node))
     }
+
+
+def _container_home(
+    draft: WorkDraft, request: PlacementRequest, task: Task, version: int
+) -> NodeId | None:
+    """Return the node that has the container or the image for the task's replacement, if any."""
+    if task.stop_reason in STOPS_AFTER_PULL and (
+        node_id := node_with_image(task, request.group, version)
+    ):
+        return node_id
+    if (
+        request.reason
+        and is_resumable(draft.job, task, version)
+        and may_keep_data(draft.state, task)
+    ):
+        return task.node_id
+    old = draft.job.group_of(task)
+    has_image = old is not None and old.image != "" and old.image == request.spec.image
+    is_updated = task.stop_reason is StopReason.UPDATE and task.node_id not in request.failing_nodes
+    return task.node_id if has_image and is_updated else None
 
 
 def _pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:

@@ -23,7 +23,7 @@ from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes
 from cube.scheduler.plan_draft import Plan, PlanDraft
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.standby_room import Room
-from cube.scheduler.work import PlacementRequest, ReservedCapacity
+from cube.scheduler.work import PlacementRequest, PullRequest, ReservedCapacity
 
 if TYPE_CHECKING:
     from cube.scheduler.placement.mirror import Mirror
@@ -81,10 +81,12 @@ class Scheduler:
         draft = PlanDraft(term, seed, state.index)
         placer, preemption = None, None
         writers = Writers(state, now_ms, silent_ms)
+        pulls: list[PullRequest] = []
         for job, is_well_placed in self._agenda.due(state, now_ms, draft, ahead):
             compared = self._compared
             work = reconcile(state, job, now_ms, silent_ms, self._promised, is_well_placed)
             draft.add(job, work)
+            pulls += work.pull_requests
             for request in work.requests:
                 if not draft.full:
                     if placer is None:
@@ -92,6 +94,11 @@ class Scheduler:
                         preemption = self._preemption(state, now_ms, placer, seed)
                     self._place(placer, draft, writers.closed(request), preemption)
             self._agenda.done(job, work, self._compared - compared)
+        # These come last, so that the room which they count on is not kept from any task.
+        for wanted in pulls:
+            if not wanted.pull.node_id and placer is None:
+                placer = self._placer(state, seed, ahead)
+            _request_pull(placer, draft, writers, wanted)
         if ahead is not None:
             # the previous plan may be rejected, which would free the capacity allocated to its
             # tasks
@@ -219,3 +226,17 @@ class Scheduler:
                 remaining, slots=remaining.slots[count:], replaces=remaining.replaces[count:]
             )
         return None
+
+
+def _request_pull(
+    placer: Placer | None, draft: PlanDraft, writers: Writers, wanted: PullRequest
+) -> None:
+    """Add the pull to the plan, choosing its node if it has none."""
+    if draft.full:
+        return
+    if placer is None or wanted.pull.node_id:
+        draft.pull(wanted.pull)
+    elif rows := placer.place(writers.closed(wanted.placement), 1).rows:
+        draft.pull(msgspec.structs.replace(wanted.pull, node_id=placer.node_ids[rows[0]]))
+    else:
+        draft.stop(wanted.pull.task_id, wanted.reason)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from cube.model.cluster import Job
-from cube.model.commands import ApplyPlan, GroupPlacement, PlannedStop, RunEnd, RunStep
+from cube.model.commands import ApplyPlan, GroupPlacement, PlannedPull, PlannedStop, RunEnd, RunStep
 from cube.model.deployment import DeploymentStep
 from cube.model.ids import NodeId, TaskId
 from cube.scheduler.work import JobWork, PlacementRequest
@@ -61,6 +61,7 @@ class PlanDraft:
         self._number_of: dict[int, int] = {}
         self._placements: list[GroupPlacement] = []
         self._stops: list[PlannedStop] = []
+        self._pulls: list[PlannedPull] = []
         self._updates: list[tuple[TaskId, int]] = []
         self._reaps: list[TaskId] = []
         self._run_ends: list[RunEnd] = []
@@ -72,7 +73,7 @@ class PlanDraft:
 
     @property
     def is_empty(self) -> bool:
-        return not (self.full or self._placements or self._stops or self._updates)
+        return not (self.full or self._placements or self._stops or self._updates or self._pulls)
 
     @property
     def wake_at_ms(self) -> int | None:
@@ -119,6 +120,11 @@ class PlanDraft:
     def stop(self, task_id: TaskId, reason: str) -> None:
         if self._spend(2 * _ID_BYTES + len(task_id) + len(reason.encode())):
             self._stops.append(PlannedStop(task_id, reason))
+
+    def pull(self, pull: PlannedPull) -> None:
+        nodes = (1 + len(pull.tried)) * (_ID_BYTES + _NODE_ID_BYTES)
+        if self._spend(2 * _ID_BYTES + len(pull.task_id) + len(pull.group) + _UPDATE_BYTES + nodes):
+            self._pulls.append(pull)
 
     def wake(self, at_ms: int | None) -> None:
         if at_ms is not None:
@@ -183,6 +189,7 @@ class PlanDraft:
             self._run_ends,
             self._run_steps,
             self._verdicts,
+            self._pulls,
         )
         if any(parts) or self.is_balanced:
             command = ApplyPlan(
@@ -198,6 +205,7 @@ class PlanDraft:
                 tuple(self._verdicts),
                 self.is_balanced,
                 self._seen_index,
+                tuple(self._pulls),
             )
         return Plan(command, self._wake_at_ms, self.full)
 

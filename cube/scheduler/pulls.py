@@ -1,13 +1,29 @@
-"""Find the image pulls that an update waits for. See cube.model.next_images."""
+"""Put off stopping a serving task until its replacement's image is on the node.
+
+See cube.model.next_images. Start-first replacements and rebalancing need none of this, because the
+old task serves until the new one does. A volume move pulls the images before it copies.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.next_images import awaits_image
-from cube.model.task import Task
-from cube.scheduler.filters import is_suitable_for
+from cube.model.commands import PlannedPull
+from cube.model.ids import NodeId, TaskId
+from cube.model.job import GroupSpec, JobType
+from cube.model.next_images import PULLS_LEVEL, STOPS_AFTER_PULL, awaits_image, failed_pull
+from cube.model.reasons import StopReason
+from cube.model.task import PULLING, NextImage, Task
+from cube.scheduler import filters, rollout
+from cube.scheduler.failures import failing_nodes
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
+from cube.scheduler.work import AwaitedPull, PlacementRequest, PullRequest, WorkDraft
+
+RETRY_MS = 30_000  # after every candidate has failed to pull, they are asked again this much later
+FRESH_MS = 600_000  # an older result does not count, because the image may have been collected
 
 
 def awaited_pulls(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[Task]:
@@ -21,5 +37,129 @@ def awaited_pulls(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[
         for task in tasks
         if awaits_image(state, job, task)
         and (node := state.nodes.get(task.node_id)) is not None
-        and is_suitable_for(job.spec.groups[task.group], node)
+        and filters.is_suitable_for(job.spec.groups[task.group], node)
     ]
+
+
+def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
+    """Withdraw the draft's stops of tasks whose replacements would have to wait for an image.
+
+    `tasks` holds all of the job's tasks. A stop at a drain's deadline is never withdrawn.
+    """
+    state, job = draft.state, draft.job
+    if not draft.stops or state.level < PULLS_LEVEL or job.spec.type is JobType.BATCH:
+        return
+    live = Counter((task.group, task.slot) for task in tasks if task.live)
+    stops = [
+        (task, reason)
+        for task_id, reason in draft.stops
+        if reason in STOPS_AFTER_PULL
+        and (task := state.tasks[task_id]).serving
+        and live[task.group, task.slot] == 1
+    ]
+    held: set[TaskId] = set()
+    updated = {task.id for task, reason in stops if reason is StopReason.UPDATE}
+    if updated and (pulls := awaited_pulls(state, job, tasks)):
+        held = updated
+        draft.pulls += [
+            AwaitedPull(task, task.group, job.version, task.node_id, failed_pull(job, task))
+            for task in pulls
+        ]
+    for task, reason in stops:
+        if task.id not in held and _must_wait(draft, task, reason, tasks):
+            held.add(task.id)
+    # A task that shares another's network can only move after it.
+    staying = {(task.group, task.slot) for task, _ in stops if task.id in held}
+    for task, _ in stops:
+        if (group := job.group_of(task)) is not None and (group.partner, task.slot) in staying:
+            held.add(task.id)
+    draft.stops = [stop for stop in draft.stops if stop[0] not in held]
+
+
+def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence[Task]) -> bool:
+    """Return True unless the replacement's node has the image. Request a pull if none is under way."""
+    job, now_ms = draft.job, draft.now_ms
+    name = draft.successors.get(task.group, task.group)
+    if name not in job.spec.groups:
+        return False
+    phase = rollout.phase_of(job, name)
+    group, version = job.spec.groups[name], job.version
+    is_move = reason in (StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
+    if is_move and phase.base is not None and not up_to_date(job, task):
+        group, version = phase.base, phase.base_version
+    if not group.image or (is_move and (group.partner or job.spec.is_everywhere(group))):
+        return False
+    home = None if is_move else _home(draft, task, name, group)
+    pull = task.next_image
+    if pull is not None and (pull.version, pull.group) != (version, name):
+        pull = None
+    if pull is None and home == task.node_id and name == task.group:
+        return False  # awaited_pulls() has covered this
+
+    context = filters.Context(draft.state, group, now_ms)
+
+    def is_candidate(node_id: NodeId) -> bool:
+        node = draft.state.nodes.get(node_id)
+        if node is None or home is not None:
+            return node is not None and node_id == home and node.accepts_tasks
+        return node_id != task.node_id and filters.fits(context, node)
+
+    if home is not None and not is_candidate(home):
+        return False
+    tried: tuple[NodeId, ...] = ()
+    draft.wake(now_ms + RETRY_MS)  # only a job with a wake-up time notices that a node has failed
+    if pull is not None and is_candidate(pull.node_id):
+        if not pull.code and now_ms < pull.at_ms + FRESH_MS:
+            return False
+        failure = None
+        if _is_recent_failure(draft, pull):
+            failure, tried = pull, (*pull.tried, pull.node_id)
+        others = (one for one in draft.state.nodes if one not in tried and is_candidate(one))
+        is_last = failure is not None and (len(tried) >= REJECTING_NODES_MAX or not any(others))
+        if pull.code == PULLING or is_last:
+            draft.wake(pull.at_ms + RETRY_MS)
+            draft.pulls.append(AwaitedPull(task, name, version, pull.node_id, failure, reason))
+            return True
+    own = [one for one in tasks if one.group == name]
+    placement = PlacementRequest(
+        job=job,
+        group=name,
+        spec=group,
+        slots=(task.slot,),
+        version=version,
+        avoid=dict.fromkeys((task.node_id, *tried), now_ms + RETRY_MS),
+        failing_nodes=tuple(failing_nodes(job, group, own, now_ms)),
+        on_node=Counter(_destination(one) for one in own if not one.ended and one is not task),
+    )
+    planned = PlannedPull(task.id, home or NodeId(""), name, version, tried)
+    draft.pull_requests.append(PullRequest(planned, placement, reason))
+    draft.pulls.append(AwaitedPull(task, name, version, planned.node_id, None, reason))
+    return True
+
+
+def _home(draft: WorkDraft, task: Task, name: str, group: GroupSpec) -> NodeId | None:
+    """Return the node on which the updated task will run, or None if one has to be chosen."""
+    state, job = draft.state, draft.job
+    if volumes := local_volumes(state, job, name, group, task.slot):
+        return volumes[0].node_id
+    node = state.nodes.get(task.node_id)
+    if node is None or group.partner or job.spec.is_everywhere(group):
+        return task.node_id
+    context = filters.Context(state, group, draft.now_ms)
+    # A removed group makes room by stopping as many of its tasks as it takes.
+    has_room = name != task.group or group.resources.fits_in(state.free(node) + task.resources)
+    is_refused = any(filters.reasons(context, node, capacity_filters=()))
+    return node.id if has_room and not is_refused else None
+
+
+def _is_recent_failure(draft: WorkDraft, pull: NextImage) -> bool:
+    """Return True if the pull has failed, and neither time nor a resumed rollout calls for a retry."""
+    deployment = draft.job.deployment
+    since_ms = max(draft.now_ms - RETRY_MS + 1, 0 if deployment is None else deployment.clock_at_ms)
+    return pull.has_failed and pull.at_ms >= since_ms
+
+
+def _destination(task: Task) -> NodeId:
+    """Return the node that is pulling the image for the task's replacement, or else its own."""
+    pull = task.next_image
+    return pull.node_id if pull is not None and task.awaits_pull else task.node_id

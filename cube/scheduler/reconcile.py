@@ -22,6 +22,7 @@ from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
 from cube.scheduler.one_offs import reconcile_one_off
+from cube.scheduler.pulls import wait_for_images
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
 from cube.scheduler.work import (
@@ -82,6 +83,7 @@ def reconcile(
     pin_to_containers(draft, by_group)
     pin_to_partners(draft, groups, by_group)
     removed_groups.free_capacity(draft)
+    wait_for_images(draft, tasks_of_job)
     evaluate_deployment(
         draft, passes, any(task.live for task in tasks_of_job if task.group not in groups)
     )

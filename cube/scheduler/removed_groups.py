@@ -95,10 +95,12 @@ def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
     for name, progress in draft.progress.items():
         new, before = draft.job.spec.groups[name], spec.groups.get(name)
         if _excludes(old, new, before) or any(_hands_over(draft, one, name, new) for one in tasks):
+            draft.successors[tasks[0].group] = name
             return 0
         if _shares_port(tasks, old, new) and not (
             before is not None and _shares_port(tasks, old, before)
         ):
+            draft.successors[tasks[0].group] = name
             settled = max(0, new.count - progress.unsettled)
             parallelism = max(1, new.update.parallelism)
             may_stay = min(may_stay, max(0, old.count - settled - parallelism))
@@ -184,6 +186,7 @@ def free_capacity(draft: WorkDraft) -> None:
                 if len(fewest) == 1:
                     break
         if fewest:
+            draft.successors.update((task.group, request.group) for task in fewest)
             draft.stops.extend((task.id, StopReason.GROUP_REMOVED) for task in fewest)
             return
 

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import enum
-import functools
 from collections.abc import Container, Mapping
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.commands import RunEnd, RunStep
+from cube.model.commands import PlannedPull, RunEnd, RunStep
 from cube.model.deployment import DeploymentStep
 from cube.model.diagnostics.explain import Reason
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import GroupSpec
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
-from cube.model.task import Task
-from cube.scheduler.pulls import awaited_pulls
+from cube.model.task import NextImage, Task
 
 
 class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +93,31 @@ class Misplaced(msgspec.Struct, frozen=True):
     is_stuck: bool = False
 
 
+class AwaitedPull(msgspec.Struct, frozen=True):
+    """The pull of the image for the replacement of a task, which keeps running meanwhile.
+
+    `node_id` is empty until a node has been chosen. `failure` is set if no node is left to try.
+    """
+
+    task: Task
+    group: str
+    version: int
+    node_id: NodeId
+    failure: NextImage | None = None
+    reason: StopReason = StopReason.UPDATE
+
+
+class PullRequest(msgspec.Struct, frozen=True):
+    """A pull to add to the plan. If it has no node yet, it goes to the best node for `placement`.
+
+    If no node has room, there is nothing to wait for, and the task is stopped for `reason`.
+    """
+
+    pull: PlannedPull
+    placement: PlacementRequest
+    reason: StopReason
+
+
 class JobWork(msgspec.Struct, frozen=True):
     """All the work that one job needs at one point in time.
 
@@ -113,7 +136,8 @@ class JobWork(msgspec.Struct, frozen=True):
     run_ends: tuple[RunEnd, ...] = ()
     run_steps: tuple[RunStep, ...] = ()
     misplaced: tuple[Misplaced, ...] = ()
-    pulls: tuple[Task, ...] = ()  # the tasks on whose nodes an image pull holds up the update
+    pulls: tuple[AwaitedPull, ...] = ()
+    pull_requests: tuple[PullRequest, ...] = ()
 
     @property
     def sleeps(self) -> bool:
@@ -127,6 +151,7 @@ class JobWork(msgspec.Struct, frozen=True):
             or self.verdict is not None
             or self.run_ends
             or self.run_steps
+            or self.pull_requests
         )
 
     @property
@@ -232,11 +257,10 @@ class WorkDraft:
         self.run_ends: list[RunEnd] = []
         self.run_steps: list[RunStep] = []
         self.misplaced: list[Misplaced] = []
-        self.waits_for_pulls = False  # True if a stop was put off because of `awaited_pulls`
-
-    @functools.cached_property
-    def awaited_pulls(self) -> list[Task]:
-        return awaited_pulls(self.state, self.job, self.state.tasks_of_job(self.job.id))
+        self.pulls: list[AwaitedPull] = []
+        self.pull_requests: list[PullRequest] = []
+        # maps a removed group to the group for which its tasks must make way
+        self.successors: dict[str, str] = {}
 
     def wake(self, at_ms: int | None) -> None:
         if at_ms is not None and at_ms > self.now_ms:
@@ -254,5 +278,6 @@ class WorkDraft:
             tuple(self.run_ends),
             tuple(self.run_steps),
             tuple(self.misplaced),
-            tuple(self.awaited_pulls) if self.waits_for_pulls else (),
+            tuple(self.pulls),
+            tuple(self.pull_requests),
         )

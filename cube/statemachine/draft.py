@@ -60,6 +60,7 @@ class Draft:
         self._job_names = MapDraft(state.job_names)
         self._tasks = MapDraft(state.tasks)
         self._preempted = MapDraft(state.preempted)
+        self._pulling = MapDraft(state.pulling)
         self._reserved = MapDraft(state.reserved)
         self._by_job = JobIds(state.tasks_by_job)
         self._by_node = NodeIds(state.tasks_by_node)
@@ -348,6 +349,10 @@ class Draft:
             self._preempted[task.id] = None
         elif old.preempted_by:
             self._preempted.discard(task.id)
+        if task.awaits_pull:
+            self._pulling[task.id] = None
+        elif old.awaits_pull:
+            self._pulling.discard(task.id)
         self._announce_task(task, kind)
         if task.released:
             job = self._jobs.get(task.job_id)
@@ -374,6 +379,7 @@ class Draft:
             self._index_ending(task, is_ending=False)
         self._tasks.discard(task.id)
         self._preempted.discard(task.id)
+        self._pulling.discard(task.id)
         self._by_job.drop(task.job_id, task)
         self._by_node.discard(task.node_id, task.id)
         if task.state not in UNINDEXED:
@@ -516,6 +522,7 @@ class Draft:
             job_names=self._job_names.finish(),
             tasks=self._tasks.finish(),
             preempted=self._preempted.finish(),
+            pulling=self._pulling.finish(),
             reserved=self._reserved.finish(),
             tasks_by_job=self._by_job.finish(),
             tasks_by_node=self._by_node.finish(),

@@ -285,6 +285,7 @@ def _with_indexes(state: ClusterState, tasks: list[Task]) -> ClusterState:
         preempted=immutables.Map(
             (task.id, None) for task in tasks if task.preempted_by and not task.released
         ),
+        pulling=immutables.Map((task.id, None) for task in tasks if task.awaits_pull),
         reserved=immutables.Map((key, sum_) for key, sum_ in reserved.items() if sum_ != NOTHING),
         ports=immutables.Map((key, immutables.Map(inner)) for key, inner in ports.items()),
         task_numbers=immutables.Map(numbers),

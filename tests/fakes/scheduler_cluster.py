@@ -13,7 +13,7 @@ from cube.model.job import (
     JobSpec,
 )
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
-from cube.model.next_images import awaits_image
+from cube.model.next_images import wanted_pull
 from cube.model.outcome import PlanApplied
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
@@ -97,8 +97,8 @@ class Cluster(Machine):
         elif task.state is not TaskState.RUNNING or task.health is Health.UNHEALTHY:
             health = Health.NONE if task.health is Health.NONE else Health.HEALTHY
             self.report(task.id, "running", health=health)
-        elif self.pulls and awaits_image(self.state, owner := self.state.jobs[task.job_id], task):
-            self.do(c.ReportImage(task.node_id, owner.id, task.group, owner.version))
+        elif self.pulls and (pull := wanted_pull(self.state, self.state.tasks[task.id])):
+            self.do(c.ReportImage(*pull))
 
     def is_broken(self, task: Task) -> bool:
         made_from = self.state.group_of(task)

@@ -216,6 +216,8 @@ def _indexes(state: ClusterState) -> list[str]:
     unreleased = {task.id for task in state.tasks.values() if not task.released}
     if set(state.preempted) != preempted & unreleased:
         problems.append("preempted differs from the tasks")
+    if set(state.pulling) != {task.id for task in state.tasks.values() if task.awaits_pull}:
+        problems.append("pulling differs from the tasks")
     ending = {
         (source, task.id)
         for task in state.tasks.values()

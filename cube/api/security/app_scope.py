@@ -118,6 +118,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         tasks_by_node=immutables.Map((node, TaskIdSet(ids)) for node, ids in by_node.items()),
         tasks_by_state=_where_nested(state.tasks_by_state, lambda id_, _: id_ in tasks),
         preempted=_where(state.preempted, lambda id_, _: id_ in tasks),
+        pulling=_where(state.pulling, lambda id_, _: id_ in tasks),
         ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
         ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
         volumes=volumes,

@@ -43,7 +43,7 @@ from cube.client.errors import ApiProblem
 from cube.model.deployment import start_watch_ms
 from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
 from cube.model.job import UpdatePolicy
-from cube.model.next_images import PULLING
+from cube.model.task import PULLING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView

@@ -73,13 +73,23 @@ class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
+class PlannedPull(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request that a node pull the image for a task's replacement. See NextImage."""
+
+    task_id: TaskId
+    node_id: NodeId
+    group: str
+    version: int
+    tried: tuple[NodeId, ...] = ()
+
+
 class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     """A scheduling plan from the leader of `term`.
 
     Each part is validated separately when applied, and outdated parts are rejected and counted. The
-    order is stops, in-place updates, placements, reaps, run ends, run steps, deployments. `seed`
-    generates the new task ids (ids.TaskIds). `seen_index` is the index of the state that the plan
-    was based on, or 0 if unknown.
+    order is stops, pulls, in-place updates, placements, reaps, run ends, run steps, deployments.
+    `seed` generates the new task ids (ids.TaskIds). `seen_index` is the index of the state that
+    the plan was based on, or 0 if unknown.
     """
 
     term: int
@@ -97,6 +107,7 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     deployments: tuple[DeploymentStep, ...] = ()
     is_balanced: bool = False  # True if the rebalancing round is complete
     seen_index: int = 0
+    pulls: tuple[PlannedPull, ...] = ()
 
 
 class AutoscaleGroup(msgspec.Struct, frozen=True, tag="autoscale"):
@@ -136,7 +147,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):
-    """A node's report that it has pulled the image of a group's next version.
+    """A node's report that it has pulled the image for the replacements of running tasks.
 
     If the pull failed, `code` and `message` say why. See cube.model.next_images.
     """

@@ -12,9 +12,8 @@ from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
-from cube.model.next_images import PULLING, failed_pull
-from cube.model.reasons import TaskReason, task_reason_of
-from cube.model.task import Task
+from cube.model.reasons import StopReason, TaskReason, task_reason_of
+from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import set_of
@@ -26,7 +25,7 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
 from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
 from cube.scheduler.why.volumes import holding_move
-from cube.scheduler.work import JobWork
+from cube.scheduler.work import AwaitedPull, JobWork
 
 TASKS_MAX = 5  # maximum number of tasks listed individually
 
@@ -180,7 +179,7 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         return
     stopping_ids = {task_id for task_id, _ in work.stops}
     held = [t for t in view.live() if not up_to_date(view.job, t) and t.id not in stopping_ids]
-    if pulls := [task for task in work.pulls if task.group == view.name]:
+    if pulls := [pull for pull in work.pulls if pull.group == view.name]:
         yield _pulling(view, pulls)
     elif held:
         summary, hints = _why_not_yet(view, held)
@@ -194,19 +193,27 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         )
 
 
-def _pulling(view: GroupView, tasks: list[Task]) -> Explanation:
-    """Explain that the tasks keep running until their nodes have the new image."""
-    nodes = listed(sorted({view.state.name_of_node(task.node_id) for task in tasks}), TASKS_MAX)
-    pulling = f"pulling {view.group.image} on {nodes}"
-    failures = [
-        Reason(pull.code, pull.message) for task in tasks if (pull := failed_pull(view.job, task))
-    ]
+def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
+    """Explain that the tasks keep running until the nodes of their replacements have the image."""
+    failed = [pull for pull in pulls if pull.failure]
+    first = (failed or pulls)[0]
+    names = {view.state.name_of_node(pull.node_id) for pull in failed or pulls if pull.node_id}
+    nodes = listed(sorted(names), TASKS_MAX) if names else "another node"
+    image = (view.job.spec_of(first.version) or view.job.spec).groups[view.name].image
+    pulling = f"pulling {image} on {nodes}"
+    kept = "the old version" if first.reason is StopReason.UPDATE else first.task.name
+    summary = f"{pulling}; {kept} keeps running meanwhile"
+    if first.failure:
+        until = " until the drain's deadline" if first.reason is StopReason.DRAIN else ""
+        summary = f"{kept} keeps running{until}; on {nodes}: {first.failure.message}"
+    failures = [Reason(pull.failure.code, pull.failure.message) for pull in pulls if pull.failure]
+    pulled = first.task.next_image
     return view.make(
-        sorted(task.slot for task in tasks),
+        sorted(pull.task.slot for pull in pulls),
         ExplanationKind.WAITING,
-        f"{pulling}; the old version keeps running meanwhile",
-        reasons=list(dict.fromkeys(failures))[:FAILURES_MAX] or [Reason(PULLING, pulling)],
-        since_ms=view.job.versions[-1].created_at_ms,
+        summary,
+        reasons=[*list(dict.fromkeys(failures))[:FAILURES_MAX], Reason(PULLING, pulling)],
+        since_ms=pulled.at_ms if pulled and pulled.node_id else view.job.versions[-1].created_at_ms,
     )
 
 

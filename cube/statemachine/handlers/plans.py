@@ -21,7 +21,7 @@ from cube.model.outcome import (
 from cube.model.parsing.addresses import is_loopback
 from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
-from cube.model.task import HistoryEntry, Task, TaskPort
+from cube.model.task import PULLING, HistoryEntry, NextImage, Task, TaskPort
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
@@ -44,6 +44,12 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
         task = draft.task(planned.task_id)
         if task is not None and not _has_changed(draft, plan.seen_index, task, planned.reason):
             set_desired(draft, task, Desired.STOP, planned.reason)
+    for pull in plan.pulls:
+        if (task := draft.task(pull.task_id)) is not None and task.live:
+            wanted = NextImage(
+                pull.version, draft.now_ms, PULLING, "", pull.node_id, pull.group, pull.tried
+            )
+            draft.put_task(msgspec.structs.replace(task, next_image=wanted), "image")
     for id_, version in plan.updates:
         _update(draft, id_, version)
     ordinal = 0

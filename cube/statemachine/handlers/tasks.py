@@ -25,6 +25,7 @@ from cube.model.lifecycle import (
     further,
     may_move,
 )
+from cube.model.next_images import Pull, wanted_pull
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStopped
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.reasons import GIVE_UPS, StopReason, TaskReason
@@ -207,26 +208,25 @@ def handle_report(draft: Draft, body: c.ReportTasks | c.ReportImage) -> Outcome:
 
 
 def _report_image(draft: Draft, body: c.ReportImage) -> Outcome:
-    """Record the result of a pull in the group's outdated tasks on that node.
+    """Record the result of a pull in the tasks that wait for it.
 
     The version is pinned to the digest, so that the new tasks do not need the registry again.
     """
-    job = draft.job(body.job_id)
-    if job is None or job.version != body.version:
-        return Done(changed=False)
+    pull = Pull(body.node_id, body.job_id, body.group, body.version)
+    state = draft.base
+    tasks = [task for task in state.tasks_of_job(body.job_id) if wanted_pull(state, task) == pull]
     code, message = body.code[:MESSAGE_CHARS_MAX], body.message[:MESSAGE_CHARS_MAX]
-    result = NextImage(body.version, draft.now_ms, code, message)
-    tasks = [
-        task
-        for task in draft.tasks_of_group(job.id, body.group)
-        if task.node_id == body.node_id and task.live and task.version != body.version
-    ]
     for task in tasks:
+        before = task.next_image
+        if before is None or before.version != body.version:
+            before = NextImage(body.version, 0)
+        result = msgspec.structs.replace(before, at_ms=draft.now_ms, code=code, message=message)
         draft.put_task(msgspec.structs.replace(task, next_image=result), "image")
     if tasks:
-        images.record(
-            draft, msgspec.structs.replace(tasks[0], version=body.version, image_digest=body.digest)
+        successor = msgspec.structs.replace(
+            tasks[0], group=body.group, version=body.version, image_digest=body.digest
         )
+        images.record(draft, successor)
     return Done(changed=bool(tasks))
 
 

@@ -163,6 +163,41 @@ def test_update_leaves_the_old_container_running_until_the_new_image_is_pulled(
     assert not is_running(engine, old["handle"])
 
 
+def test_drain_leaves_the_container_running_while_no_other_node_has_its_image(
+    docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
+) -> None:
+    cluster, image = docker_cluster, f"cube-test-drain-{free_port()}"
+    cluster.form(2)
+    wait_for("every node's engine answers", lambda: docker_ready(cluster))
+    service = {"image": image, "init": True, "command": "sleep 1000", "pull_policy": "never"}
+    service |= {"x-cube": {"update": {"min_healthy": "0s"}}}
+    path = tmp_path / "compose.yaml"
+    path.write_text(json.dumps({"name": "shop", "services": {"web": service}}))
+    container = engine.create_container("busybox:latest")
+    made = engine.commit(container["Id"], repository=image)["Id"]
+    engine.remove_container(container["Id"])
+    engine.tag(made, image, "kept")
+    try:
+        cluster.cube("run", str(path))
+        [first] = cluster.serving("shop", 1)
+        cluster.cube("node", "drain", first["node_name"])
+        cluster.cube("node", "undrain", first["node_name"])
+        [second] = cluster.serving("shop", 1)
+        assert second["node_name"] != first["node_name"]
+        engine.remove_image(f"{image}:latest")
+        cluster.cube("node", "drain", "--detach", second["node_name"])
+        wait_for(
+            "the missing image is reported",
+            lambda: "is not on this node" in cluster.cube("why", "shop", code=None).stdout,
+        )
+        assert [task["id"] for task in cluster.serving("shop", 1)] == [second["id"]]
+        assert is_running(engine, second["handle"])
+    finally:
+        cluster.cube("rm", "shop", "--yes", code=None)
+        with contextlib.suppress(docker.errors.APIError):
+            engine.remove_image(made, force=True)
+
+
 @pytest.fixture
 def book_image(engine: docker.APIClient) -> Iterator[str]:
     """Yield an image that starts a web server by default.

@@ -20,6 +20,7 @@ from cube.cli.output import note, print_json_result
 from cube.cli.waiting.progress import Display, Lines
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.model.task import PULLING
 from cube.model.units import listed, plural
 from cube.model.views.dry_runs import NodePlanView
 from cube.model.views.nodes import NodeChanged
@@ -35,6 +36,7 @@ DEADLINE_GRACE_S = 300.0
 # If a task has not started moving after this long, it is possible that no other node has room for
 # it.
 EXPLAIN_AFTER_S = 10.0
+EXPLAIN_EVERY_S = 5.0
 
 
 def displaced(found: NodePlanView) -> tuple[str, ...]:
@@ -104,7 +106,8 @@ class DrainWatch:
         self._must_serve: set[str] = set()  # the tasks whose replacements must become healthy
         # maps each job/group to whether its tasks stay on the node until the drain deadline
         self._stays: dict[str, bool] = {}
-        self._explained: set[str] = set()
+        self._explained: dict[str, set[str]] = {}  # the lines shown so far, by job
+        self._explain_at = 0.0
         # maps each task name to the job versions that are currently serving under that name
         self._versions: dict[str, set[int]] = {}
 
@@ -153,7 +156,8 @@ class DrainWatch:
                     if not (waits and self._volumes and self._volumes.finds_new_volumes()):
                         return left
                     emptied_at = None
-            elif at - started_at > EXPLAIN_AFTER_S:
+            elif at - started_at > EXPLAIN_AFTER_S and at >= self._explain_at:
+                self._explain_at = at + EXPLAIN_EVERY_S
                 self._explain(moving.values())
             if moving and self._timeout_s is not None and at - started_at > self._timeout_s:
                 names = ", ".join(sorted(moving)[:NAMED_MAX])
@@ -265,11 +269,21 @@ class DrainWatch:
         return self._stays[key] and task.desired == "run"
 
     def _explain(self, moving: Iterable[TaskView]) -> None:
-        for job in sorted({task.job for task in moving} - self._explained):
-            self._explained.add(job)
-            self._shown.pause()
-            for item in self._client.why(job).explanations:
-                note(f"  {job}.{item.group}: {clean(item.summary)}")
+        """Explain once why each job's tasks have not moved, and after that only report on pulls."""
+        for job in sorted({task.job for task in moving}):
+            is_first = job not in self._explained
+            shown = self._explained.setdefault(job, set())
+            try:
+                explanations = self._client.why(job).explanations
+            except ApiProblem:
+                continue  # the job was removed in the meantime
+            for item in explanations:
+                line = f"  {job}.{item.group}: {clean(item.summary)}"
+                is_pull = any(reason.code == PULLING for reason in item.reasons)
+                if line not in shown and (is_first or is_pull):
+                    shown.add(line)
+                    self._shown.pause()
+                    note(line)
 
 
 JOBS_NAMED_MAX = 3  # maximum number of jobs named in hints
