@@ -107,7 +107,10 @@ def public_host_ports(own: list[Opening], newest: list[Opening]) -> dict[str, in
 
 
 def public_ports_of(state: ClusterState, task: Task) -> dict[str, int]:
-    """Return public_host_ports() for a single task."""
+    """Map the names of the task's public host ports to their lengths.
+
+    A port is public only if both the task's version and the job's newest version open it.
+    """
     job = state.jobs.get(task.job_id)
     if job is None or not task.ports:
         return {}
@@ -160,17 +163,6 @@ def _with_any_ports(group: GroupSpec) -> GroupSpec:
         for name, port in group.ports.items()
     }
     return replace(group, ports=ports)
-
-
-def for_level(spec: JobSpec, level: int) -> JobSpec:
-    """Return the spec without `host = "any"` if the cluster's level still implies it."""
-    if level >= PRIVATE_PORTS_LEVEL:
-        return spec
-    groups = {
-        name: replace(group, ports={n: replace(p, any_host=False) for n, p in group.ports.items()})
-        for name, group in spec.groups.items()
-    }
-    return replace(spec, groups=groups)
 
 
 def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:

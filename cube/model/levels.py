@@ -16,6 +16,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
@@ -176,24 +177,26 @@ def usable(
     return _refusal(state, wanted) if wanted else body
 
 
-def defaults_for_level(spec: JobSpec, level: int) -> JobSpec:
-    """Return the spec with the defaults that the level can express.
+def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
+    """Return the spec as the level expresses it, so that a deploy during an upgrade is not refused.
 
     Below level 5, assumed resources are reserved, and the default `min_healthy` applies in full.
     Containers with ports get a shutdown delay, because older nodes do not wait for requests.
+    `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
     groups = {
-        name: msgspec.structs.replace(
+        name: replace(
             group,
             resources=group.resources.expected,
-            update=msgspec.structs.replace(group.update, is_adaptive=False),
+            update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
+            ports={key: replace(port, any_host=False) for key, port in group.ports.items()},
         )
         for name, group in spec.groups.items()
     }
-    return msgspec.structs.replace(spec, groups=groups)
+    return replace(spec, groups=groups, confidential=())
 
 
 def _old_shutdown_delay_ms(group: GroupSpec) -> int:
@@ -214,7 +217,7 @@ def _without(value: Any, above: Container[str]) -> Any:
         new_value = default_of(field) if is_above else _without(inner, above)
         if new_value != inner:
             changed[field.name] = new_value
-    return msgspec.structs.replace(value, **changed) if changed else value
+    return replace(value, **changed) if changed else value
 
 
 def _refusal(state: ClusterState, wanted: int) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.images.repository import split_own
-from cube.model.levels import OLDEST_LEVEL, defaults_for_level
+from cube.model.levels import OLDEST_LEVEL, spec_for_level
 from cube.model.network.ingress import INGRESS_JOB, ingress_job
 from cube.model.security.trust import TokenRole, TrustState
 
@@ -32,7 +32,7 @@ def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
         return True
     if untrusted_image(state, version):
         return False
-    if version.spec == defaults_for_level(ingress_job(state.settings.ingress.source), OLDEST_LEVEL):
+    if version.spec == spec_for_level(ingress_job(state.settings.ingress.source), OLDEST_LEVEL):
         return True
     return any(
         other.spec == version.spec and _is_by_operator(state, other) for other in job.versions

@@ -11,16 +11,24 @@ import logging
 from collections.abc import Sequence
 
 from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DriverName
 from cube.model.network.egress import Refused
+from cube.model.task import Task
 from cube.network.core.host_interface import Egress
 from cube.network.core.plan import agent_ports
 
-BRIDGE_MODES = ("", "bridge", "default")
+_BRIDGE_MODES = ("", "bridge", "default")
 
 _log = logging.getLogger(__name__)
+
+
+def is_on_bridge(state: ClusterState, task: Task) -> bool:
+    """Return True if the task is a container that joins a bridge unless it gets an address."""
+    group = state.group_of(task) if task.driver == DriverName.DOCKER else None
+    return group is not None and group.docker.network_mode in _BRIDGE_MODES
 
 
 class EgressLoop:
@@ -73,9 +81,8 @@ class EgressLoop:
                 task.id: group.docker.metadata
                 for task in state.tasks_of_node(self._node_id)
                 if not (task.number or task.released)
-                and task.driver == DriverName.DOCKER
+                and is_on_bridge(state, task)
                 and (group := state.group_of(task)) is not None
-                and group.docker.network_mode in BRIDGE_MODES
             }
             if not on_bridges:
                 return

@@ -19,7 +19,7 @@ from cube.model.parsing.addresses import is_host_ipv4, join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import networks_of
 from cube.network.core.service_address import address_of, client_of, variables
-from cube.network.egress_loop import BRIDGE_MODES, EgressLoop
+from cube.network.egress_loop import EgressLoop, is_on_bridge
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
 
@@ -109,9 +109,8 @@ class LaunchNetworks:
         return launch if self._sites is None else self._sites.ready(launch)
 
     def _is_on_bridge(self, launch: Launch) -> bool:
-        task = self._states.state.tasks.get(launch.task_id)
-        is_container = task is not None and task.driver == DriverName.DOCKER
-        return is_container and not launch.partner and launch.docker.network_mode in BRIDGE_MODES
+        state = self._states.state
+        return (task := state.tasks.get(launch.task_id)) is not None and is_on_bridge(state, task)
 
     def _check_addresses(self, launch: Launch) -> None:
         """Raise DriverFailed if a port is limited to an address that this host does not have."""

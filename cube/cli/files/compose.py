@@ -178,15 +178,19 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
 
 
 def for_oldest_node(client: Client, composed: Composed) -> Composed:
-    """Return the job without its marks on confidential values if a node would reject them."""
-    if not composed.spec.confidential and not any(one.is_confidential for one in composed.to_store):
-        return composed
-    from cube.model.levels import CONFIDENTIAL_LEVEL
+    """Return the job in terms that every node accepts, because any of them may get the request."""
+    spec = composed.spec
+    ports = (port for group in spec.groups.values() for port in group.ports.values())
+    is_marked = spec.confidential or any(one.is_confidential for one in composed.to_store)
+    if not is_marked and not any(port.any_host for port in ports):
+        return composed  # an older agent can read this, so save the request
+    from cube.model.levels import CONFIDENTIAL_LEVEL, LEVEL, spec_for_level
 
-    if all(node.level >= CONFIDENTIAL_LEVEL for node in client.nodes()):
-        return composed
-    to_store = tuple(replace(one, is_confidential=False) for one in composed.to_store)
-    return replace(composed, spec=replace(composed.spec, confidential=()), to_store=to_store)
+    level = min((node.level for node in client.nodes()), default=LEVEL)
+    to_store = composed.to_store
+    if level < CONFIDENTIAL_LEVEL:
+        to_store = tuple(replace(one, is_confidential=False) for one in to_store)
+    return replace(composed, spec=spec_for_level(spec, level), to_store=to_store)
 
 
 def with_free_sites(client: Client, composed: Composed) -> Composed:

@@ -10,7 +10,7 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
-from cube.model.levels import NAMES_SHOWN_MAX, defaults_for_level
+from cube.model.levels import NAMES_SHOWN_MAX, spec_for_level
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.ingress import (
     HTTP_PORT,
@@ -60,7 +60,7 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
 
 
 def _standard_spec(state: ClusterState) -> JobSpec:
-    return defaults_for_level(ingress_job(state.settings.ingress.source), state.level)
+    return spec_for_level(ingress_job(state.settings.ingress.source), state.level)
 
 
 def _replacement(job: Job, standard: JobSpec, new_id: JobId) -> SubmitJob | DeleteJob | None:

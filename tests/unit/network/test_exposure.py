@@ -13,10 +13,10 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import BadConfig
-from cube.model.exposure import for_level, notices
+from cube.model.exposure import notices
 from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
-from cube.model.levels import LEVEL, usable
+from cube.model.levels import LEVEL, spec_for_level, usable
 from cube.model.network.addressing import Mesh
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
@@ -203,7 +203,7 @@ def test_application_keeps_the_right_to_assigned_ports_only_if_it_used_them(
 def test_any_is_not_proposed_while_a_node_may_run_an_older_release() -> None:
     state = running(shop(web()), level=4).state
     assert isinstance(usable(state, ChangeApp("shop", AppAction.GRANT, ("port=any",))), str)
-    assert for_level(shop(web(ANY)), state.level) == shop(web(BARE))
+    assert spec_for_level(shop(web(ANY)), state.level).groups["web"].ports == web(BARE).ports
 
 
 def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None:

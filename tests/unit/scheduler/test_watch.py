@@ -8,7 +8,7 @@ import pytest
 
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec
-from cube.model.levels import SINCE, defaults_for_level, features_used
+from cube.model.levels import SINCE, features_used, spec_for_level
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster
@@ -149,7 +149,7 @@ def test_update_speeds_up_after_its_first_task_unless_min_healthy_is_set_or_it_k
 
 
 def test_update_waits_in_full_below_feature_level_5() -> None:
-    old, new = (defaults_for_level(shop(web=service(name, 4, **CHECKED)), 4) for name in "12")
+    old, new = (spec_for_level(shop(web=service(name, 4, **CHECKED)), 4) for name in "12")
     assert "UpdatePolicy.is_adaptive" not in features_used(new, SINCE)
     cluster = running(old)
     assert (cluster.deploy(new)[1], cluster.starts_s["web"]) == SLOW[::-1]

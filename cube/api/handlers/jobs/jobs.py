@@ -45,7 +45,7 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.levels import CONFIDENTIAL_LEVEL, defaults_for_level
+from cube.model.levels import spec_for_level
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
@@ -306,9 +306,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
-    spec = defaults_for_level(exposure.for_level(spec, state.level), state.level)
-    if state.level < CONFIDENTIAL_LEVEL:
-        spec = msgspec.structs.replace(spec, confidential=())
+    spec = spec_for_level(spec, state.level)
     advice = render.advice_for(spec, COMPOSE if project else _format(call))
     found = (
         *warnings(spec),
