@@ -334,13 +334,13 @@ class Client(NotificationClient, VolumeClient):
         *,
         origin: str = "",
         project: str = "",
-        changes_more: bool = False,
+        inputs_changed: bool = False,
     ) -> PreparedJob | None:
         """Return what to ask before submitting a job, or None if the agent is too old to tell.
 
         With `project`, the nodes are searched for the data of that Docker Compose project.
         """
-        query = given(origin=origin, project=project, changes_more="1" if changes_more else "")
+        query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
         try:
             return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
         except ApiProblem as problem:

@@ -49,14 +49,14 @@ def prepare(
     origin: str,
     anonymous: Iterable[tuple[str, str, str]] = (),
     *,
-    changes_more: bool = False,
+    inputs_changed: bool = False,
 ) -> PreparedJob:
     """Return the reasons to ask before `new` replaces the job, whose spec is `old`.
 
     `anonymous` holds the group, the path and the name of each of the job's anonymous volumes.
-    `changes_more` is True if the job's secrets, configs or images change too.
+    `inputs_changed` is True if the job's secrets, configs or images change too.
     """
-    is_harmless = (old == new and not changes_more) or is_finished(job)
+    is_harmless = (old == new and not inputs_changed) or is_finished(job)
     return PreparedJob(
         job=job,
         signs_of_other_job=()

@@ -100,7 +100,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         enum_list_schema(LIST_FORMATS),
     ),
     "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
-    "changes_more": ("The job's secrets, configs or images will change too.", _FLAG),
+    "inputs_changed": ("The job's secrets, configs or images will change too.", _FLAG),
     "accept_defaults": (
         "Submit a compose file although some of its variables have no value.",
         _FLAG,

@@ -19,7 +19,7 @@ from cube.model.views.dry_runs import PreparedJob
 
 
 def prepare(
-    client: Client, tree: Mapping[str, object], origin: str, *, changes_more: bool
+    client: Client, tree: Mapping[str, object], origin: str, *, inputs_changed: bool
 ) -> PreparedJob:
     """Compare a job with the one that it would replace. 0.3.0 has no anonymous volumes."""
     name, groups = tree.get("name"), tree.get("groups")
@@ -36,7 +36,7 @@ def prepare(
     except BadConfig:  # the agent may accept a job that this release does not
         signs = losses.signs_of_unrelated_job(job, origin, groups)
         return PreparedJob(job=job, signs_of_other_job=tuple(signs))
-    return losses.prepare(job, old, new, origin, changes_more=changes_more)
+    return losses.prepare(job, old, new, origin, inputs_changed=inputs_changed)
 
 
 def refused_sites(client: Client, spec: JobSpec) -> dict[str, str]:

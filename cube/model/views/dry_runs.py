@@ -11,11 +11,15 @@ from cube.model.views.why import ExplanationView
 
 
 class ChangeView(msgspec.Struct, frozen=True):
-    """A changed job field, identified by its path in the job file. An absent value is null."""
+    """A changed job field, identified by its path in the job file. An absent value is null.
+
+    `compose_key` is the key that sets the field in a compose file, and is given only for such a job.
+    """
 
     path: str
     old: object
     new: object
+    compose_key: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):

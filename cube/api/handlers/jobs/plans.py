@@ -109,7 +109,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     """Show what a job would discard, the sites it cannot have, and its Docker Compose data.
 
     Nothing is changed. Unlike a plan, this does not run the scheduler, and it works before the
-    job's secrets and images are stored. Set `changes_more` if any of those will change.
+    job's secrets and images are stored. Set `inputs_changed` if any of those will change.
     """
     read = await read_job(call)
     data = await adoption.find_compose_data(call, read.spec, read.project)
@@ -127,14 +127,14 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
 
 def _replacement(call: Call, spec: JobSpec, advice: Advice) -> PreparedJob:
     origin, job = origin_of(call), call.state.job_named(spec.name)
-    changes_more = query.flag(call.query, "changes_more")
+    inputs_changed = query.flag(call.query, "inputs_changed")
     if job is None:
         return PreparedJob()
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
     records = (one for one in all_volumes(call.state) if one.job == job.name)
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
     origin = origin if "origin" in call.query else ""
-    found = prepare(view, job.spec, spec, origin, anonymous, changes_more=changes_more)
+    found = prepare(view, job.spec, spec, origin, anonymous, inputs_changed=inputs_changed)
     return msgspec.structs.replace(found, losses=tuple(map(advice, found.losses)))
 
 
@@ -191,14 +191,17 @@ def _job_plan(
     assert found.submitted is not None
     old = state.job_named(spec.name)
     own = next((effect for effect in found.jobs if effect.job == spec.name), _NO_EFFECT)
-    changes = spec_changes(None if old is None else old.spec, spec)
+    fields = spec_changes(None if old is None else old.spec, spec)
+    changes = (
+        *(ChangeView(change.path, change.old, change.new) for change in fields),
+        *_newer_values(state, old, spec),
+        *_newer_images(state, old, found.submitted),
+    )
     return JobPlanView(
         name=spec.name,
         version=0 if old is None else old.version,
         changed=found.outcome.changed,
-        changes=tuple(ChangeView(change.path, change.old, change.new) for change in changes)
-        + _newer_values(state, old, spec)
-        + _newer_images(state, old, found.submitted),
+        changes=tuple(_with_compose_key(change, advice) for change in changes),
         groups=_groups(own, tuple(sorted(spec.groups))),
         placements=tuple(
             PlacementView(move.group, move.slot, move.node) for move in own.moves if move.node
@@ -215,6 +218,11 @@ def _job_plan(
         index=found.index,
         cluster_images=render.cluster_images(state, found.submitted),
     )
+
+
+def _with_compose_key(change: ChangeView, advice: Advice) -> ChangeView:
+    key = advice(change.path)
+    return change if key == change.path else msgspec.structs.replace(change, compose_key=key)
 
 
 def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tuple[ChangeView, ...]:

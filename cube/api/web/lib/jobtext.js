@@ -8,8 +8,12 @@ export function mediaTypeOf(text) {
   return /^(\[|[\w."' -]+=)/.test(first) ? "application/toml" : "application/yaml";
 }
 
-// Return [{ path, before, after }], as `diff` does.
-export const changesOf = (plan) => plan.changes.flatMap(({ path, old, new: fresh }) => diff({ [path]: old ?? undefined }, { [path]: fresh ?? undefined }));
+// Return [{ path, before, after }], as `diff` does. The paths of a compose job are its own keys.
+export const changesOf = (plan) =>
+  plan.changes.flatMap(({ path, compose_key: key = path, old, new: fresh }) => {
+    const [field, shown] = [path, key].map((one) => one.replace(/^(groups|services)\./, ""));
+    return diff({ [path]: old ?? undefined }, { [path]: fresh ?? undefined }).map((one) => ({ ...one, path: shown + one.path.slice(field.length) }));
+  });
 
 // Return the names of the variables that a compose file substitutes, ignoring `$$` and lines that are comments.
 export function variablesOf(text) {

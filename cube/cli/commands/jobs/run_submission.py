@@ -100,14 +100,18 @@ def review(client: Client, new: Submission) -> Review:
 
     tree = _tree(new)
     values = compare(client, new.to_store)
-    more = new.is_built or any(item.is_changed for item in values)
+    inputs_changed = new.is_built or any(item.is_changed for item in values)
     found = client.prepare_job(
-        new.data, new.content_type, origin=new.origin, project=new.project, changes_more=more
+        new.data,
+        new.content_type,
+        origin=new.origin,
+        project=new.project,
+        inputs_changed=inputs_changed,
     )
     if found is None:
         from cube.cli.files import older_agents
 
-        found = older_agents.prepare(client, tree, new.origin, changes_more=more)
+        found = older_agents.prepare(client, tree, new.origin, inputs_changed=inputs_changed)
     job, mistaken = found.job, found.signs_of_other_job
     local = tuple(overwritten(str(tree.get("name")), values))
     # Even if there is no such job, a removed job with this name may have left volumes.

@@ -39,6 +39,16 @@ async def test_submitting_a_compose_file_creates_a_regular_job() -> None:
         assert same["changed"] is False
 
 
+async def test_plan_of_a_compose_file_names_the_compose_key_of_each_change() -> None:
+    file = b"{name: shop, services: {my_web: {image: nginx, deploy: {replicas: %d}}}}"
+    async with served() as api:
+        await post(api, "/v1/jobs", 201, file % 2)
+        plan = await post(api, "/v1/jobs/plan", 200, file % 3)
+    assert [(change["path"], change["compose_key"]) for change in plan["changes"]] == [
+        ("groups.my-web.count", "services.my_web.deploy.replicas")
+    ]
+
+
 async def test_validating_or_planning_a_compose_file_does_not_change_the_state() -> None:
     async with served() as api:
         before = api.world.state
