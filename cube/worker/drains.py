@@ -28,6 +28,8 @@ async def drain(
 ) -> None:
     """Tell the worker when to withdraw and stop the task. Return early if it has moved on."""
     task, group, start_ms = local.task, local.group, clock.monotonic_ms()
+    if task is None:
+        return
     meter = None
     if isinstance(driver, TrafficWatcher):
         with contextlib.suppress(DriverFailed, TimeoutError):
@@ -35,13 +37,13 @@ async def drain(
                 meter = await driver.traffic_meter(local.id, local.attempt)
 
     async def until(is_done: Callable[[Traffic | None, int], bool]) -> None:
-        while local.phase is Phase.WITHDRAWING:
+        while local.phase is Phase.WITHDRAWING and not _is_job_stopped(states.state, task):
             if is_done(await meter.read() if meter else None, clock.monotonic_ms()):
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
     limit_ms, proxies = group.stop_timeout_ms, _proxies(states.state)
-    if task is not None and local.is_last:
+    if local.is_last:
         await until(Drain(group, start_ms, limit_ms).may_withdraw)
         tell(Drained(local.id, may_stop=False))
         if is_last(states.state, task):  # any further wait is downtime
@@ -56,6 +58,12 @@ def is_last(state: ClusterState, task: Task) -> bool:
         other.group == task.group and other.serving and not other.stop_reason
         for other in state.tasks_of_job(task.job_id)
     )
+
+
+def _is_job_stopped(state: ClusterState, task: Task) -> bool:
+    """Return True after `cube stop`, which leaves the reason of an earlier stop unchanged."""
+    job = state.jobs.get(task.job_id)
+    return job is None or job.stopped
 
 
 def _proxies(state: ClusterState) -> set[str]:

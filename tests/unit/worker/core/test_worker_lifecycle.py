@@ -359,6 +359,18 @@ def test_deleting_the_job_cuts_the_shutdown_delay_short() -> None:
     in_world(scenario)
 
 
+def test_stopping_the_job_ends_the_wait_of_a_task_that_is_being_replaced() -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(shutdown_delay_ms=60_000)
+        await world.until_state(id_, S.RUNNING)
+        world.stop(id_, "update")
+        await world.until_state(id_, S.STOPPING)
+        world.states.do(c.StopJob("web"))
+        await world.until(lambda: world.task(id_).ended, 1000)
+
+    in_world(scenario)
+
+
 def test_task_ignoring_sigterm_is_killed_after_the_stop_timeout() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(stop_timeout_ms=3000, env={"FAKE_IGNORE_SIGTERM": "1"})
