@@ -7,13 +7,17 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.api.render import explanation_view
 from cube.cli.commands.nodes import drain
 from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
 from cube.cli.exits import CommandError
 from cube.model import commands as c
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.lifecycle import NodeStatus
+from cube.model.task import PULLING
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
+from cube.model.views.why import WhyView
 from tests.fakes.client import FakeClient
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
@@ -141,3 +145,23 @@ async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
         assert done.code == 0, done.err
         assert f"gives up 1 volume on {name}: " in done.err
         assert "of shop.db.0" in done.err
+
+
+def test_drain_reports_once_that_a_pull_has_failed_after_its_first_explanation(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("POLL_S", "EXPLAIN_AFTER_S", "EXPLAIN_EVERY_S"):
+        monkeypatch.setattr(drain, name, -1)
+    summaries = ["pulling app on b", "cannot pull app", "cannot pull app"]
+
+    def why(job: str) -> WhyView:
+        summary = summaries.pop(0) if len(summaries) > 1 else summaries[0]
+        found = Explanation(
+            job, "g", (0,), ExplanationKind.WAITING, summary, (Reason(PULLING, ""),)
+        )
+        return WhyView(job, "running", (explanation_view(found),), 1)
+
+    client = cluster(*[[task_on("a")]] * 8, [task_on("b")], why=why)
+    DrainWatch(client, "a", "a", None).until_empty()
+    lines = [line for line in capsys.readouterr().err.splitlines() if "pull" in line]
+    assert lines == ["  j.g: pulling app on b", "  j.g: cannot pull app"]
