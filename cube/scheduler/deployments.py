@@ -10,7 +10,7 @@ from cube.model.diagnostics.refusals import NODE_ERRORS
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
-from cube.model.reasons import StopReason
+from cube.model.reasons import StopReason, is_planned
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
@@ -310,8 +310,10 @@ def _expected_exit_ms(job: Job, task: Task) -> int:
     if task.state is not TaskState.STOPPING:
         return task.finished_at_ms
     group = job.group_of(task)
-    planned_ms = 0 if group is None else group.drain_ms_max + group.stop_timeout_ms
-    return task.state_at_ms + planned_ms
+    if group is None:
+        return task.state_at_ms
+    drain_ms = group.drain_ms_max if is_planned(task.stop_reason) else 0
+    return task.state_at_ms + drain_ms + group.stop_timeout_ms
 
 
 def untried_until_ms(draft: WorkDraft) -> int:
