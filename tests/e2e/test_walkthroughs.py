@@ -355,6 +355,22 @@ update = { min_healthy = "2s" }
     assert "v3 failed and is rolled back to v2" in single.cube("status", "site").stdout
 
 
+def test_default_waits_catch_an_early_exit_and_a_release_that_crashes_later(
+    single: TestCluster,
+) -> None:
+    def job(name: str, script: str) -> bytes:
+        group = f'driver = "process"\ncount = 3\ncommand = ["sh", "-c", "{script}"]'
+        return f'name = "{name}"\ntype = "service"\n[groups.g]\n{group}\nrestart.attempts = 0\n'.encode()
+
+    failed = single.cube("run", "-", stdin=job("early", "sleep 0.5; exit 3"), code=1).stderr
+    assert "error: early v1 failed" in failed
+    single.cube("run", "-", stdin=job("late", "sleep 1000"))
+    before = {task["id"] for task in single.serving("late", 3)}
+    failed = single.cube("run", "-", stdin=job("late", "sleep 4; exit 3"), code=1).stderr
+    assert "error: late v2 failed; rolled back to v1" in failed
+    assert len(before & {task["id"] for task in single.serving("late", 3)}) == 2
+
+
 def test_ad_hoc_command_runs_in_the_current_directory_if_the_task_can_access_it(
     single: TestCluster,
 ) -> None:
