@@ -237,11 +237,11 @@ class LeaderLoop:
             await self._lead_with(tracker, term)
 
     async def _lead_with(self, tracker: ChangeTracker, term: int) -> None:
-        scheduler = Scheduler()
         self._liveness = self._make_liveness()
         self._levels = LevelWatch()
         self._liveness.leader_since(self._clock.monotonic_ms(), self._node_id)
         await self._confirm_clock(term)
+        scheduler = Scheduler(self._leader_clock.now_ms())
         if self._node_id in self._feed.state.nodes:
             # Applying this entry makes every node record a leader change event; see
             # statemachine.actors.

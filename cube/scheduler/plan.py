@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan
+from cube.model.deployment import DeploymentStatus
 from cube.model.events import Event
 from cube.model.ids import NodeId
 from cube.model.reasons import PREEMPTED
@@ -23,12 +24,14 @@ from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes
 from cube.scheduler.plan_draft import Plan, PlanDraft
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.standby_room import Room
-from cube.scheduler.work import PlacementRequest, PullRequest, ReservedCapacity
+from cube.scheduler.work import JobWork, PlacementRequest, PullRequest, ReservedCapacity
 
 if TYPE_CHECKING:
     from cube.scheduler.placement.mirror import Mirror
     from cube.scheduler.placement.place import Placer
     from cube.scheduler.placement.vector import Demand
+
+LATE_REPORTS_MS = 5_000  # nodes retry a failed report at least this often
 
 
 class Scheduler:
@@ -36,12 +39,14 @@ class Scheduler:
 
     It caches the job queue, a mirror of the nodes, and the resource demands that did not fit. A
     plan depends only on the arguments, so two schedulers with different histories produce the same
-    plan. There are two exceptions. First, jobs beyond the agenda's limits may be handled one plan
+    plan. There are three exceptions. First, jobs beyond the agenda's limits may be handled one plan
     later. Second, only the scheduler that moved a task knows which capacity is reserved for that
-    task.
+    task. Third, a leader that took over at `leads_since_ms` waits for late reports before it lets
+    an earlier deployment succeed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, leads_since_ms: int = 0) -> None:
+        self._leads_since_ms = leads_since_ms
         self._agenda = Agenda()
         self._mirror: Mirror | None = None
         self._promised = ReservedCapacity()
@@ -85,8 +90,8 @@ class Scheduler:
         for job, is_well_placed in self._agenda.due(state, now_ms, draft, ahead):
             compared = self._compared
             work = reconcile(state, job, now_ms, silent_ms, self._promised, is_well_placed)
-            draft.add(job, work)
             pulls += work.pull_requests
+            draft.add(job, self._without_early_success(job, work, now_ms))
             for request in work.requests:
                 if not draft.full:
                     if placer is None:
@@ -106,6 +111,17 @@ class Scheduler:
         elif state.rebalance_since_ms and draft.is_empty:
             self._rebalance(state, now_ms, seed, draft, placer)
         return draft.done()
+
+    def _without_early_success(self, job: Job, work: JobWork, now_ms: int) -> JobWork:
+        """Put off a success that may rest on a task whose exit was not reported for lack of a leader."""
+        due_ms = self._leads_since_ms + LATE_REPORTS_MS
+        is_success = work.verdict is not None and work.verdict.status is DeploymentStatus.SUCCESSFUL
+        if (
+            is_success
+            and job.deployments[-1].created_at_ms < self._leads_since_ms <= now_ms < due_ms
+        ):
+            return msgspec.structs.replace(work, verdict=None, wake_at_ms=due_ms)
+        return work
 
     @property
     def _compared(self) -> int:

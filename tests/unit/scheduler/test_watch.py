@@ -11,6 +11,7 @@ from cube.model.job import JobSpec
 from cube.model.levels import SINCE, features_used, spec_for_level
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.task import Task
+from cube.scheduler.plan import Scheduler
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import job_spec
 
@@ -212,3 +213,20 @@ def test_version_after_a_failed_first_one_is_watched_in_full() -> None:
     cluster = Timed()
     assert cluster.deploy(shop(web=service("1", exits_s=1)))[0] == "failed"
     assert cluster.deploy(shop(web=service("2", exits_s=8)))[0] == "failed"
+
+
+@pytest.mark.parametrize(("has_exited", "status"), [(False, "successful"), (True, "running")])
+def test_new_leader_waits_for_late_reports_before_a_deployment_succeeds(
+    has_exited: bool, status: str
+) -> None:
+    cluster = Timed()
+    cluster.submit(shop(web=service("1")))
+    cluster.settle()
+    cluster.now_ms += 4_000  # the election
+    cluster.scheduler = Scheduler(leads_since_ms=cluster.now_ms)
+    assert cluster.plan().wake_at_ms == cluster.now_ms + 5_000
+    if has_exited:
+        cluster.report(cluster.live("shop", "web")[0], "pending", 2, exit_code=1, reason="exited")
+    cluster.now_ms += 5_000
+    cluster.plan()
+    assert cluster.deployment("shop").status == status
