@@ -11,8 +11,9 @@ where it buys something:
 - A job's first version has nothing to roll back to, and more tasks of an unchanged group run
   nothing new. These are watched only for an exit right after the start.
 
-Nothing is shortened once one of the group's tasks has stumbled in this deployment. Tasks that keep
-data may be members of a quorum, which need time to catch up, so they are never replaced faster.
+Nothing is shortened once one of the group's tasks has stumbled in this deployment, and a task that
+has crashed must run for twice as long as it did before. Tasks that keep data may be members of a
+quorum, which need time to catch up, so they are never replaced faster.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class GroupWatch:
         if full_ms is None:
             return None
         if not self._may_shorten:
+            full_ms = max(full_ms, self._recovered_ms(task))
             return Milestones(full_ms, full_ms, full_ms)
         is_checked, since_ms = task.health is Health.HEALTHY, task.serving_since_ms
         if self._is_new_release:
@@ -69,6 +71,14 @@ class GroupWatch:
             return Milestones(full_ms, full_ms, settled_ms if self._is_first else full_ms)
         up_ms = since_ms + (0 if is_checked else UNCHECKED_UP_MS)
         return Milestones(up_ms, max(self._proven_ms, up_ms), settled_ms)
+
+    def _recovered_ms(self, task: Task) -> int:
+        """Return when a task that has crashed in this deployment has clearly run for longer."""
+        deployment = self._job.deployment
+        if deployment is None or not deployment.is_open or task.attempt == 1:
+            return 0
+        uptime_ms = _longest_uptime_ms(task, deployment.created_at_ms)
+        return task.started_at_ms + min(2 * uptime_ms, self._group.update.deadline_ms // 2)
 
     @functools.cached_property
     def _may_shorten(self) -> bool:
@@ -114,6 +124,19 @@ class GroupWatch:
             or any(one.type is MountType.BIND and not one.read_only for one in self._group.mounts)
             or any(anonymous_volumes_of(self._state, task) for task in self._tasks)
         )
+
+
+def _longest_uptime_ms(task: Task, since_ms: int) -> int:
+    """Return the longest run among the attempts that started since then and ended by themselves."""
+    start, longest_ms = None, 0
+    for entry in task.history:
+        if entry.state is TaskState.RUNNING:
+            start = start or entry
+        elif start is not None:
+            if start.at_ms >= since_ms and start.attempt > task.restart_after:
+                longest_ms = max(longest_ms, entry.at_ms - start.at_ms)
+            start = None
+    return longest_ms
 
 
 def _has_stumbled(task: Task, deployment: Deployment) -> bool:

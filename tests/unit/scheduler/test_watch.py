@@ -193,6 +193,17 @@ def test_release_that_crashes_is_rolled_back_after_replacing_one_replica(
 
 
 @KINDS
+@pytest.mark.parametrize("update", [{}, {"min_healthy": "10s"}], ids=["default", "explicit"])
+@pytest.mark.parametrize("exits_s", [11, 13, 15])
+def test_release_that_crashes_while_other_replicas_are_replaced_is_rolled_back(
+    kind: dict[str, Any], update: dict[str, str], exits_s: int
+) -> None:
+    cluster = running(shop(web=service("1", 2, update=update, **kind)))
+    bad = service("2", 2, exits_s=exits_s, update=update, **kind)
+    assert cluster.deploy(shop(web=bad))[0] == "rolled_back"
+
+
+@KINDS
 @pytest.mark.parametrize("others", [{}, {"db": service("1")}], ids=["alone", "among others"])
 @pytest.mark.parametrize("exits_s", [0.01, 1, 1.9])
 def test_first_deploy_of_a_service_that_exits_at_once_fails(
