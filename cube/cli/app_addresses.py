@@ -39,7 +39,7 @@ def print_answers(
         if address.is_everywhere:
             by_missing.setdefault(address.missing, {})[service.published] = None
     for missing, ports in by_missing.items():
-        verb = "port {} answers" if len(ports) == 1 else "ports {} answer"
+        verb = "port {} is published" if len(ports) == 1 else "ports {} are published"
         exceptions = f" except {', '.join(missing)}" if missing else ""
         print_line(f"{verb.format(', '.join(map(str, ports)))} on every node{exceptions}")
 

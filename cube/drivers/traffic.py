@@ -45,7 +45,8 @@ class ProcessMeter:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._own_ports: set[bytes] | None = None
+        self._listeners: set[int] = set()  # inodes of all listeners in the host's network
+        self._own_ports: set[bytes] = set()
 
     async def read(self) -> Traffic | None:
         try:
@@ -71,14 +72,18 @@ class ProcessMeter:
             Connection(str(one.address), one.received_ms, one.sent_ms, _owes_reply(one, prompt))
             for one in incoming
         ]
-        return Traffic(bool(ports), None if is_shared else self._accepted(), tuple(connections))
+        accepted = None if is_shared else self._accepted()
+        numbers = frozenset(int.from_bytes(port, "big") for port in ports)
+        return Traffic(bool(ports), accepted, tuple(connections), numbers)
 
     def _ports_among(self, found: list[_Socket]) -> set[bytes]:
         """Return the ports on which the task listens in the host's network."""
-        if self._own_ports is None:
-            links = set(descriptors(self._pid))
-            listeners = (one for one in found if one.is_listener)
-            self._own_ports = {one.port for one in listeners if f"socket:[{one.inode}]" in links}
+        listeners = {one.inode: one.port for one in found if one.is_listener}
+        if listeners.keys() - self._listeners:
+            self._listeners, links = set(listeners), set(descriptors(self._pid))
+            self._own_ports |= {
+                port for inode, port in listeners.items() if f"socket:[{inode}]" in links
+            }
         return self._own_ports
 
     def _prompt_repliers(self) -> set[int]:

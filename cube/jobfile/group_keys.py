@@ -428,7 +428,8 @@ CHECK = Section(
     defaults=CheckSpec(name="", type=CheckType.TCP),
     intro="Health checks, with one table per check. A task is healthy while all of its checks pass. "
     "Only healthy tasks receive requests and let a rollout continue. Without checks, Cube uses the "
-    "image's health check, or else considers a running task healthy.",
+    "image's health check, or else considers a running task healthy, once it listens on the ports "
+    "that the group's other tasks have open.",
 )
 
 RESTART = Section(

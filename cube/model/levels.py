@@ -80,7 +80,9 @@ SINCE: dict[str, int] = {
     "StoreVersion.is_confidential": 5,
     "Stored.is_confidential": 5,
     "Task.has_lost_health": 5,
+    "Task.listening": 5,
     "Task.next_image": 5,
+    "TaskReport.listening": 5,
     "TaskReport.stopped_for_ms": 5,
     "TokenRecord.made_by": 5,
     "TokenRecord.used_at_ms": 5,
@@ -98,6 +100,7 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
 DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
+LISTENING_LEVEL = SINCE["Task.listening"]
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]

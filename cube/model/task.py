@@ -135,6 +135,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     one_off: int = 0  # the number of the one-off command that the task runs (cube.model.one_offs)
     has_lost_health: bool = False  # whether the task has ever stopped being healthy
     next_image: NextImage | None = None  # see cube.model.next_images
+    listening: tuple[str, ...] = ()  # names of the ports seen open; see cube.model.listening
 
     @property
     def name(self) -> str:

@@ -25,6 +25,7 @@ class Traffic(NamedTuple):
     is_listening: bool
     accepted: int | None
     connections: tuple[Connection, ...] = ()
+    ports: frozenset[int] = frozenset()  # those on which the task listens
 
 
 class TrafficMeter(Protocol):

@@ -14,7 +14,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
-from cube.ports.traffic import Traffic, TrafficWatcher
+from cube.ports.traffic import Traffic, TrafficMeter, TrafficWatcher
 from cube.worker.core.draining import HANDOVER_MS, Drain
 from cube.worker.core.inputs import Drained
 from cube.worker.core.local_task import LocalTask, Phase
@@ -30,11 +30,7 @@ async def drain(
     task, group, start_ms = local.task, local.group, clock.monotonic_ms()
     if task is None:
         return
-    meter = None
-    if isinstance(driver, TrafficWatcher):
-        with contextlib.suppress(DriverFailed, TimeoutError):
-            async with asyncio.timeout(METER_TIMEOUT_S):
-                meter = await driver.traffic_meter(local.id, local.attempt)
+    meter = await meter_of(local, driver)
 
     async def until(is_done: Callable[[Traffic | None, int], bool]) -> None:
         while local.phase is Phase.WITHDRAWING and not _is_job_stopped(states.state, task):
@@ -50,6 +46,15 @@ async def drain(
             limit_ms, proxies = min(limit_ms, HANDOVER_MS) if group.ingress else 0, set()
     await until(Drain(group, clock.monotonic_ms(), limit_ms, proxies).is_over)
     tell(Drained(local.id, may_stop=True))
+
+
+async def meter_of(local: LocalTask, driver: object) -> TrafficMeter | None:
+    """Return the meter of the task's current attempt, or None if the driver provides none."""
+    if isinstance(driver, TrafficWatcher):
+        with contextlib.suppress(DriverFailed, TimeoutError):
+            async with asyncio.timeout(METER_TIMEOUT_S):
+                return await driver.traffic_meter(local.id, local.attempt)
+    return None
 
 
 def is_last(state: ClusterState, task: Task) -> bool:

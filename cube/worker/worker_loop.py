@@ -22,6 +22,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
 from cube.model.levels import DRAIN_LEVEL, GIVE_UP_LEVEL
+from cube.model.listening import awaited_ports
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationStep
@@ -41,6 +42,7 @@ from cube.worker.checks import named, reconsider, run_check
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.endings import why_stopping
+from cube.worker.core.health import may_await_ports
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
@@ -50,6 +52,7 @@ from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.interruptions import Interruptions
 from cube.worker.launch_networks import LaunchNetworks
+from cube.worker.listening import ListeningWatch
 from cube.worker.next_images import NextImages
 from cube.worker.port_checks import PortTests
 from cube.worker.volume_watch import VolumeWatch
@@ -167,6 +170,11 @@ class WorkerLoop:
         self._hints_dropped = 0
         self.recent: deque[tuple[int, list[i.Input]]] = deque(maxlen=INPUTS_KEPT)
 
+    @functools.cached_property
+    def _listening(self) -> ListeningWatch:
+        tell = self._inputs.put_nowait
+        return ListeningWatch(self._drivers, self._states, self._clock, tell, self._spawn)
+
     async def open(self) -> None:
         """Try to open all drivers. run() retries those that fail.
 
@@ -211,6 +219,7 @@ class WorkerLoop:
                     self._keep_failures()
                     self._update_lease_demand()
                     self._update_holds()
+                    self._listening.follow(self._worker.tasks)
         finally:
             for name in sorted(self._opened):
                 await self._drivers[name].close()
@@ -246,6 +255,7 @@ class WorkerLoop:
         while True:
             state = self._states.state
             self._queue_assignments(state)
+            self._listening.follow(self._worker.tasks)
             await self._states.changed(state.index)
 
     def on_caught_up(self) -> None:
@@ -657,7 +667,10 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     uses, digest = state.uses_of(task), state.digest_for(task)
     copies = {} if task.released else launch_copies(state, task)
     stays = task.may_serve_last and state.level >= DRAIN_LEVEL and is_last(state, task)
-    return i.AssignedTask(task, state.group_of(task), job_type, uses, digest, copies, stays)
+    group, is_starting = state.group_of(task), task.live and not task.serving
+    may_wait = is_starting and group is not None and may_await_ports(group, job_type)
+    waits = may_wait and bool(awaited_ports(state, task))
+    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits)
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

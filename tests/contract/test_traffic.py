@@ -46,5 +46,14 @@ async def test_connection_owes_a_reply_while_the_client_is_slow_to_read(ends: En
     assert await owed() == [True]
 
 
+async def test_meter_sees_a_port_that_opens_after_its_first_reading() -> None:
+    meter = ProcessMeter(os.getpid())
+    await meter.read()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        traffic = await meter.read()
+        assert traffic is not None
+        assert listener.getsockname()[1] in traffic.ports
+
+
 async def test_meter_without_a_process_sees_nothing() -> None:
     assert await ProcessMeter(0).read() is None

@@ -45,7 +45,7 @@ count = {count}
 networks = ["load"]
 ingress = ["{name}.example.com"]
 ports.http = {{ target = 80, publish = {port} }}
-checks = [{{ type = "http", port = "http" }}]
+checks = [{checks}]
 stop_timeout = "60s"
 update = {{ order = "{order}", min_healthy = "0s" }}
 """
@@ -105,7 +105,10 @@ def start_caller(cluster: Networked, directory: Path) -> Container:
 
 @dataclass
 class Service:
-    """A replicated server.c and its clients. If it `is_abrupt`, it exits at once on SIGTERM."""
+    """A replicated server.c and its clients. If it `is_abrupt`, it exits at once on SIGTERM.
+
+    With `boot_s`, it has no health check, and takes that long to open its port.
+    """
 
     cluster: Networked
     directory: Path
@@ -113,6 +116,7 @@ class Service:
     number: int
     is_abrupt: bool = True
     order: str = "stop-first"
+    boot_s: int = 0
     version: int = 0
     tally: Tally = field(default_factory=Tally)
 
@@ -124,10 +128,14 @@ class Service:
         """Roll out the next version, with one replica for each host."""
         self.version += 1
         file = self.directory / f"{self.name}.toml"
+        command = ["server", "80", f"v{self.version}", *["abrupt"] * self.is_abrupt]
+        if self.boot_s:
+            command = ["sh", "-c", f"sleep {self.boot_s}; exec {' '.join(command)}"]
         file.write_text(
             JOB.format(
                 name=self.name,
-                command=["server", "80", f"v{self.version}", *["abrupt"] * self.is_abrupt],
+                command=command,
+                checks="" if self.boot_s else '{ type = "http", port = "http" }',
                 count=len(self.cluster.agents),
                 port=FIRST_PORT + self.number,
                 order=self.order,

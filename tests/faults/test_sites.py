@@ -297,6 +297,20 @@ def test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced(sho
     assert sum(count for kind, count in service.tally.answered.items() if "slow" in kind) == 6
 
 
+def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Shop) -> None:
+    require("cc")
+    cluster = shop.cluster
+    for agent in cluster.agents:
+        add_server(cluster.network.engine(agent.number))
+    service = Service(cluster, shop.directory, start_caller(cluster, shop.directory), 1, boot_s=3)
+    service.deploy()
+    service.wait_until_served()
+    service.roll_out(slow_s=0)
+    for job in (service.name, "caller"):
+        cluster.cube("rm", "--yes", job)
+    assert service.tally.failures == []
+
+
 def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
     shop: Shop,
 ) -> None:

@@ -144,6 +144,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     image_checked: bool = False
     image_port: int = 0
     stopped_for_ms: int = 0
+    listening: tuple[str, ...] = ()  # see Task.listening
 
 
 class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):

@@ -12,6 +12,7 @@ from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
+from cube.model.listening import awaited_ports
 from cube.model.reasons import StopReason, TaskReason, task_reason_of
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
@@ -87,6 +88,8 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
             return ExplanationKind.FAILING, f"unhealthy: {message}"
         case TaskState.RUNNING:
             text = "running, waiting for health checks to pass"
+            if awaited_ports(view.state, task) - set(task.listening):
+                text = "running, waiting until it accepts connections"
             if task_reason_of(task.reason) is TaskReason.CHECK_FAILING:
                 text += f": {task.message}"
                 if failure is not None and task.message in failure.message:

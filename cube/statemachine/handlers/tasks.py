@@ -25,6 +25,7 @@ from cube.model.lifecycle import (
     further,
     may_move,
 )
+from cube.model.listening import port_names
 from cube.model.next_images import Pull, wanted_pull
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStopped
 from cube.model.parsing.addresses import PORT_MAX
@@ -319,11 +320,15 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
             exit_code=item.exit_code,
             oom_killed=item.oom_killed,
             oom_kills=item.oom_kills,
+            listening=item.listening and tuple(sorted(port_names(task) & set(item.listening))),
         )
     if item.released and after.ended:
         after = msgspec.structs.replace(after, released=True)
     if after == task:
         return False
+    if not moved and task == msgspec.structs.replace(after, listening=task.listening):
+        draft.note_task(after)  # open ports are not worth an event
+        return True
     draft.put_task(after, _event_kind(task, after))
     if after.image_digest != task.image_digest:
         images.record(draft, after)

@@ -12,6 +12,8 @@ deployment. Waiting for the report delays a version's first tasks by about 30 ms
 
 from __future__ import annotations
 
+import msgspec
+
 from cube.model.backoff import doubling_ms
 from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERRORS, TRANSIENT
 from cube.model.job import OnCheckFailure
@@ -29,14 +31,16 @@ from cube.worker.core.endings import (
     settle,
 )
 from cube.worker.core.health import (
+    LISTENING,
     POST_START,
     CheckState,
     fresh_checks,
     image_check,
+    listening_check,
     overall,
     uses_image_check,
 )
-from cube.worker.core.inputs import CANCELLED, InstructionFailed, ProbeResult
+from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult
 from cube.worker.core.kills import OomKills
 from cube.worker.core.local_task import Cause, LocalTask, Phase
 from cube.worker.core.step import StepContext
@@ -61,6 +65,7 @@ def on_done(
         case Phase.STARTING:
             assert observation is not None
             local.is_deaf = False
+            local.view = msgspec.structs.replace(local.view, listening=())
             on_running(local, observation, fresh_checks(local.group, step.now_ms))
             apply_observation(local, observation, step)
         case Phase.RUNNING:
@@ -99,6 +104,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     results.
     """
     local.enter(Phase.RUNNING)
+    if local.awaits_ports:
+        checks[LISTENING] = listening_check()
     local.checks = checks
     local.had_partner = observation.partner
     local.kills = OomKills()
@@ -265,6 +272,15 @@ def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: Ste
     report_health(local)
     if turned_bad:
         _on_unhealthy(local, check)
+
+
+def on_listening(local: LocalTask, item: Listening) -> None:
+    """Record the ports of the running attempt, and end its wait for them if that is due."""
+    if local.phase is Phase.RUNNING and local.attempt == item.attempt:
+        local.view = msgspec.structs.replace(local.view, listening=item.names)
+        if item.may_serve and LISTENING in local.checks:
+            del local.checks[LISTENING]
+            report_health(local)
 
 
 def _on_post_start(local: LocalTask, result: ProbeResult) -> None:

@@ -11,7 +11,8 @@ define no checks of their own. It does not apply to batch tasks, because they of
 image to run a different program.
 
 A task's post_start hooks are tracked as an extra check that runs once and is then removed. The task
-is therefore not healthy until they have finished, and can still be stopped while they run.
+is therefore not healthy until they have finished, and can still be stopped while they run. The wait for
+a task's ports (see cube.model.listening) is tracked in the same way.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import msgspec
 from cube.model.job import (
     CheckSpec,
     CheckType,
+    DriverName,
     GroupSpec,
     JobType,
     OnCheckFailure,
@@ -31,6 +33,7 @@ from cube.model.reasons import IMAGE_CHECK
 # value of CheckState.token for an image's built-in health check, which the Docker engine runs
 BY_ENGINE = -1
 POST_START = ""  # name of the check for the hooks; all other checks have non-empty names
+LISTENING = " "  # name of the check for the ports, which cube.worker.listening runs
 # For this long after the grace period, even one failure is reported, because it slows a rollout down
 # (see cube.scheduler.watch). Later, occasional failures are not worth a write to the log.
 EARLY_MS = 30_000
@@ -151,6 +154,17 @@ def uses_image_check(group: GroupSpec, job_type: JobType) -> bool:
     """
     runs_to_completion = group.one_shot or job_type not in (JobType.SERVICE, JobType.SYSTEM)
     return not group.checks and not runs_to_completion
+
+
+def may_await_ports(group: GroupSpec, job_type: JobType) -> bool:
+    """Return True if only their open ports show when the group's tasks are ready for traffic."""
+    may_be_called = group.driver is DriverName.DOCKER or bool(group.ports)
+    return may_be_called and uses_image_check(group, job_type)
+
+
+def listening_check() -> CheckState:
+    """Return the check that keeps a task out of service. Its token prevents probes."""
+    return CheckState(CheckSpec(LISTENING, CheckType.TCP), due_ms=0, grace_until_ms=0, token=-1)
 
 
 def image_check() -> CheckState:

@@ -26,6 +26,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     is_last: bool = (
         False  # whether it is to stop, but serves because no other task of its group does
     )
+    awaits_ports: bool = False  # whether it must listen before it serves
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +70,15 @@ class Drained(msgspec.Struct, frozen=True):
 
     task_id: TaskId
     may_stop: bool
+
+
+class Listening(msgspec.Struct, frozen=True):
+    """A notification of the ports on which an attempt listens. See cube.model.listening."""
+
+    task_id: TaskId
+    attempt: int
+    names: tuple[str, ...]
+    may_serve: bool
 
 
 class Doubted(msgspec.Struct, frozen=True):
@@ -154,6 +164,7 @@ Input = (
     | Recovered
     | Observed
     | Drained
+    | Listening
     | Doubted
     | Surveyed
     | InstructionDone

@@ -14,7 +14,7 @@ from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
-from cube.worker.core.health import CheckState
+from cube.worker.core.health import LISTENING, CheckState
 from cube.worker.core.kills import OomKills
 
 
@@ -93,6 +93,7 @@ class LocalTask:
     was_started: bool = False
     is_hinted: bool = False
     is_last: bool = False  # see AssignedTask.is_last
+    awaits_ports: bool = False  # see AssignedTask.awaits_ports
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task
@@ -167,7 +168,9 @@ class LocalTask:
         """Update the status to report for the task. Reason and message are cleared unless given."""
         is_image_checked = self.view.image_checked or IMAGE_CHECK in self.checks
         # Without this flag, the cluster ignores the health of a task that has no checks.
-        has_own_health = is_image_checked or bool(self.group.docker.post_start)
+        has_own_health = (
+            is_image_checked or LISTENING in self.checks or bool(self.group.docker.post_start)
+        )
         self.view = msgspec.structs.replace(
             self.view,
             image_checked=has_own_health and not self.group.checks,
@@ -212,6 +215,7 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
         released=task.released,
         image_digest=task.image_digest,
         image_port=task.image_port,
+        listening=task.listening,
         image_checked=task.health is not Health.NONE and not group.checks,
     )
 

@@ -28,7 +28,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import time_limits
 from cube.worker.core.adopt import adopt, compare, local_of, stray_of
 from cube.worker.core.advance import advance
-from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
+from cube.worker.core.answers import on_done, on_failed, on_listening, on_probe, report_health
 from cube.worker.core.endings import finish, withdraw
 from cube.worker.core.health import changed_checks
 from cube.worker.core.holds import may_use
@@ -174,6 +174,10 @@ class Worker:
                 self._on_observed(item)
             case i.Drained():
                 self._on_drained(item)
+            case i.Listening():
+                if local := self._tasks.get(item.task_id):
+                    on_listening(local, item)
+                    self._touch(local.id)
             case i.Doubted():
                 self._doubt(item.driver)
             case i.Surveyed():
@@ -225,7 +229,7 @@ class Worker:
             if local is None:
                 self._on_new(item)
                 continue
-            local.copies = item.copies
+            local.copies, local.awaits_ports = item.copies, item.awaits_ports
             if local.task is not item.task or local.group is not item.group:
                 self._on_changed(local, item)
         for task_id, local in self._tasks.items():
@@ -235,7 +239,7 @@ class Worker:
 
     def _on_new(self, item: i.AssignedTask) -> None:
         local = local_of(item)
-        local.is_last = item.is_last
+        local.is_last, local.awaits_ports = item.is_last, item.awaits_ports
         self._tasks[local.id] = local
         self._touch(local.id)
         driver = self._drivers.get(local.driver)

@@ -17,6 +17,7 @@ from cube.model.cluster import Node
 from cube.model.diagnostics.checks import describe_check, target_of
 from cube.model.job import CheckSpec, GroupSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.listening import awaited_ports
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
 from cube.model.views.tasks import CheckView
@@ -43,8 +44,8 @@ async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]
     if row.state is not TaskState.RUNNING:
         return views
     if not views:
-        may_be_hooks = found.docker.post_start and row.health is Health.UNKNOWN
-        return () if may_be_hooks else _image_check_views(row)
+        may_wait = found.docker.post_start or awaited_ports(call.state, row)
+        return () if may_wait and row.health is Health.UNKNOWN else _image_check_views(row)
     if row.node_id == call.api.cluster.node_id():
         return tuple(_with_last_result(call, row, view) for view in views)
     # The request was forwarded here, but the task has since moved. Do not forward the request a

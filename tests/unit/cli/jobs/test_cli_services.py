@@ -82,7 +82,7 @@ def test_service_addresses_are_printed_one_per_line(
         "  admin  http://h2:81/         only on n2",
         "  admin  http://127.0.0.1:82/  only for programs on n2",
     ]
-    assert captured.err == "ports 8080, 8081 answer on every node\n"
+    assert captured.err == "ports 8080, 8081 are published on every node\n"
 
 
 def test_nodes_that_do_not_serve_a_published_port_are_listed(
@@ -90,7 +90,7 @@ def test_nodes_that_do_not_serve_a_published_port_are_listed(
 ) -> None:
     answer = AnswerView("http://h1:8080/", is_everywhere=True, missing=("n2", "n3"))
     print_answers([msgspec.structs.replace(WEB, answers=(answer,))])
-    assert "port 8080 answers on every node except n2, n3\n" in capsys.readouterr().out
+    assert "port 8080 is published on every node except n2, n3\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
