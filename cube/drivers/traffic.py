@@ -69,7 +69,9 @@ class ProcessMeter:
         is_tied = any(one.sent_ms == one.received_ms for one in incoming)
         prompt = self._prompt_repliers() if is_tied else set()
         connections = [
-            Connection(str(one.address), one.received_ms, one.sent_ms, _owes_reply(one, prompt))
+            Connection(
+                str(one.address), one.received_ms, one.sent_ms, _owes_reply(one, prompt), one.inode
+            )
             for one in incoming
         ]
         accepted = None if is_shared else self._accepted()

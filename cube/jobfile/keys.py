@@ -268,7 +268,7 @@ GROUP = Section(
         field="shutdown_delay_ms",
         type=Duration(),
         help="The shortest time between taking the task out of load balancing and sending the stop "
-        "signal. Cube also waits for the task's requests, for up to `stop_timeout`.",
+        "signal. Cube also waits for the task's requests, by default for up to 30s.",
         example='"2s"',
         default_note="2s for a process with ports, else 0",
         default_varies=True,

@@ -285,6 +285,11 @@ class ReschedulePolicy(msgspec.Struct, frozen=True):
 # The default for tasks with ports whose new connections cannot be counted. It gives clients time to
 # stop using the task's address.
 SHUTDOWN_DELAY_MS = 2_000
+STOP_TIMEOUT_MS = 10_000
+REQUEST_WAIT_MS = 30_000  # see GroupSpec.request_wait_ms
+# The longest time for which the proxies hold back a site's new requests, so that its last replica
+# can finish the others.
+HANDOVER_MS_MAX = 5_000
 
 
 class UpdatePolicy(msgspec.Struct, frozen=True):
@@ -412,7 +417,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"  # if empty, the image's stop signal is used
-    stop_timeout_ms: int = 10_000
+    stop_timeout_ms: int = STOP_TIMEOUT_MS
     shutdown_delay_ms: int = 0
     depends_on: tuple[str, ...] = ()
     at_most_one: bool = False
@@ -460,9 +465,16 @@ class GroupSpec(msgspec.Struct, frozen=True):
     time_limit_ms: int = 0  # a task fails for good this long after it was placed; 0 means never
 
     @property
+    def request_wait_ms(self) -> int:
+        """Return how long a planned stop waits for a request. A short stop_timeout shortens it."""
+        is_hurried = self.stop_timeout_ms < STOP_TIMEOUT_MS
+        return self.stop_timeout_ms if is_hurried else max(self.stop_timeout_ms, REQUEST_WAIT_MS)
+
+    @property
     def drain_ms_max(self) -> int:
         """Return the longest time between a planned stop and the task's stop signal."""
-        return self.shutdown_delay_ms + self.stop_timeout_ms
+        handover_ms = min(self.stop_timeout_ms, HANDOVER_MS_MAX)
+        return self.shutdown_delay_ms + self.request_wait_ms + handover_ms
 
     @property
     def partner(self) -> str:

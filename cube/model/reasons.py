@@ -124,6 +124,8 @@ class TaskReason(enum.StrEnum):
     TIME_LIMIT = "time_limit"  # the task was stopped because it took longer than its group allows
     # the task is about to stop, but stays in service because no other task can take its requests
     LAST_REPLICA = "last_replica"
+    HANDOVER = "handover"  # like LAST_REPLICA, but the proxies hold back new requests
+    REQUESTS_OPEN = "requests_open"  # the task got its stop signal before it finished its requests
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
     # The next two are reported with `lost`, by a node whose engine has failed. With ENGINE_GONE, it

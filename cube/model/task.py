@@ -199,7 +199,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def may_serve_last(self) -> bool:
         """Return True if the task is to stop, but can still serve if no other task does."""
-        is_waiting = self.state is TaskState.STOPPING and self.reason == TaskReason.LAST_REPLICA
+        reasons = (TaskReason.LAST_REPLICA, TaskReason.HANDOVER)
+        is_waiting = self.state is TaskState.STOPPING and self.reason in reasons
         return (self.serving or is_waiting) and is_planned(self.stop_reason)
 
     @property

@@ -14,6 +14,7 @@ class Connection(NamedTuple):
     received_ms: int  # since data last arrived, or else since the connection was opened
     sent_ms: int  # since data was last sent, or else since the connection was opened
     owes_reply: bool  # the client spoke last, or the task has data that it could not send yet
+    id: int = 0  # the same in every snapshot
 
 
 class Traffic(NamedTuple):

@@ -65,6 +65,8 @@ def is_failure(state: TaskState, reason: str) -> bool:
             | TaskReason.NO_PARTNER
             | TaskReason.VOLUME_HELD
             | TaskReason.LAST_REPLICA
+            | TaskReason.HANDOVER
+            | TaskReason.REQUESTS_OPEN
             | TaskReason.NODE_DOWN
             | TaskReason.NODE_LEFT
             | TaskReason.GIVEN_UP

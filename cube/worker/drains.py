@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
+from cube.model.levels import DRAIN_LEVEL
 from cube.model.network.addressing import task_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.task import Task
@@ -16,7 +18,7 @@ from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.traffic import Traffic, TrafficMeter, TrafficWatcher
 from cube.worker.core.draining import HANDOVER_MS, Drain
-from cube.worker.core.inputs import Drained
+from cube.worker.core.inputs import Drained, HandingOver
 from cube.worker.core.local_task import LocalTask, Phase
 
 POLL_INTERVAL_S = 0.1
@@ -24,7 +26,11 @@ METER_TIMEOUT_S = 5.0  # the stop has its own way of dealing with a slow engine
 
 
 async def drain(
-    local: LocalTask, driver: Driver, states: States, clock: Clock, tell: Callable[[Drained], None]
+    local: LocalTask,
+    driver: Driver,
+    states: States,
+    clock: Clock,
+    tell: Callable[[Drained | HandingOver], None],
 ) -> None:
     """Tell the worker when to withdraw and stop the task. Return early if it has moved on."""
     task, group, start_ms = local.task, local.group, clock.monotonic_ms()
@@ -32,20 +38,31 @@ async def drain(
         return
     meter = await meter_of(local, driver)
 
-    async def until(is_done: Callable[[Traffic | None, int], bool]) -> None:
+    async def until(is_done: Callable[[Traffic | None, int], bool]) -> Traffic | None:
         while local.phase is Phase.WITHDRAWING and not _is_job_stopped(states.state, task):
-            if is_done(await meter.read() if meter else None, clock.monotonic_ms()):
-                return
+            traffic = await meter.read() if meter else None
+            if is_done(traffic, clock.monotonic_ms()):
+                return traffic
             await asyncio.sleep(POLL_INTERVAL_S)
+        return None
 
-    limit_ms, proxies = group.stop_timeout_ms, _proxies(states.state)
+    limit_ms, proxies = group.request_wait_ms, _proxies(states.state)
     if local.is_last:
-        await until(Drain(group, start_ms, limit_ms).may_withdraw)
+        # Only a task with its own address can be closed to the proxies alone.
+        can_refuse = bool(group.ingress and task.number)
+        wait = Drain(group, start_ms, limit_ms, proxies if can_refuse else ())
+        await until(wait.may_withdraw)
+        if can_refuse and is_last(states.state, task):
+            tell(HandingOver(local.id))
+            await until(partial(wait.is_handed_over, clock.monotonic_ms()))
         tell(Drained(local.id, may_stop=False))
         if is_last(states.state, task):  # any further wait is downtime
-            limit_ms, proxies = min(limit_ms, HANDOVER_MS) if group.ingress else 0, set()
-    await until(Drain(group, clock.monotonic_ms(), limit_ms, proxies).is_over)
-    tell(Drained(local.id, may_stop=True))
+            limit_ms = min(limit_ms, HANDOVER_MS) if group.ingress and not can_refuse else 0
+            proxies = set()
+    wait = Drain(group, clock.monotonic_ms(), limit_ms, proxies)
+    count = wait.open_requests(await until(wait.is_over), clock.monotonic_ms())
+    may_report = states.state.level >= DRAIN_LEVEL
+    tell(Drained(local.id, may_stop=True, open_requests=count if may_report else 0))
 
 
 async def meter_of(local: LocalTask, driver: object) -> TrafficMeter | None:

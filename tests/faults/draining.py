@@ -46,7 +46,6 @@ networks = ["load"]
 ingress = ["{name}.example.com"]
 ports.http = {{ target = 80, publish = {port} }}
 checks = [{checks}]
-stop_timeout = "60s"
 update = {{ order = "{order}", min_healthy = "0s" }}
 """
 

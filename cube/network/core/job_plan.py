@@ -37,6 +37,7 @@ from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback
+from cube.model.reasons import TaskReason
 from cube.model.task import Task, TaskPort
 from cube.network.core.values import (
     DnsClient,
@@ -320,6 +321,8 @@ class _JobPartBuilder:
             return
         group = self._state.group_of(task)
         may_use_metadata = group is not None and group.docker.metadata
+        if task.reason == TaskReason.HANDOVER:  # the proxies retry until the replacement serves
+            networks = tuple([name for name in networks if not is_ingress_network(name)])
         self._local_tasks.append(TaskAddress(address, networks, task.id, may_use_metadata))
         if group is None or not task.ports:
             return

@@ -42,8 +42,8 @@ from cube.sites.core.routing import JobRouter, Target, covering_site
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
 # How long the proxy retries a request while all of the site's tasks are unreachable, such as while
-# a task is being replaced.
-TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "5s", "100ms", "3s"
+# a task is being replaced. A last replica may use up HANDOVER_MS_MAX of this before it stops.
+TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "10s", "100ms", "3s"
 # A stopping task waits until the proxies have closed their connections, so idle ones must not last.
 _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # The requests that the proxy repeats if a reused connection turns out to be dead. Any other request

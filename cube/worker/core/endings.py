@@ -27,7 +27,7 @@ from cube.model.lifecycle import (
     TaskState,
 )
 from cube.model.reasons import TaskReason, gave_up, is_planned, restarting
-from cube.model.units import format_duration, format_size
+from cube.model.units import format_duration, format_size, plural
 from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.instructions import Drain
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
@@ -83,7 +83,8 @@ def stop_on_request(local: LocalTask, step: StepContext) -> None:
 def withdraw(local: LocalTask) -> None:
     """Report that the task is stopping, which takes even a last replica out of service."""
     if local.task is not None and not local.is_stopping_quietly:
-        local.set_status(TaskState.STOPPING, reason=local.task.desired_reason)
+        reason = TaskReason.REQUESTS_OPEN if local.open_requests else local.task.desired_reason
+        local.set_status(TaskState.STOPPING, reason=reason)
 
 
 def lose_lease(local: LocalTask) -> None:
@@ -307,8 +308,14 @@ def end_message(local: LocalTask, observation: Observation) -> str:
     if local.end is not TaskState.COMPLETED or observation.oom_killed or observation.message:
         return cause_of(observation, local.group.memory_max_bytes).message
     if code == SIGNAL_EXIT_BASE + signal.SIGKILL:
-        return f"killed: not stopped within {format_duration(local.group.stop_timeout_ms)}"
-    return STOPPED if not code or _is_signal(code) else f"{STOPPED}, exit code {code}"
+        message = f"killed: not stopped within {format_duration(local.group.stop_timeout_ms)}"
+    else:
+        message = STOPPED if not code or _is_signal(code) else f"{STOPPED}, exit code {code}"
+    if local.open_requests:
+        message += (
+            f"; its stop signal came with {plural(local.open_requests, 'request')} unfinished"
+        )
+    return message
 
 
 def _remove(local: LocalTask) -> None:

@@ -23,9 +23,8 @@ class AssignedTask(msgspec.Struct, frozen=True):
     uses: dict[str, int] = {}
     digest: str = ""  # image digest of the job version; empty until a node reports one
     copies: dict[str, LaunchCopy] = {}  # see cube.model.volume_contents.launch_copies
-    is_last: bool = (
-        False  # whether it is to stop, but serves because no other task of its group does
-    )
+    # whether it is to stop, but serves because no other task of its group does
+    is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves
 
 
@@ -70,6 +69,13 @@ class Drained(msgspec.Struct, frozen=True):
 
     task_id: TaskId
     may_stop: bool
+    open_requests: int = 0  # the number that it has not finished in time
+
+
+class HandingOver(msgspec.Struct, frozen=True):
+    """A notification that a last replica should get no more requests from the proxies."""
+
+    task_id: TaskId
 
 
 class Listening(msgspec.Struct, frozen=True):
@@ -164,6 +170,7 @@ Input = (
     | Recovered
     | Observed
     | Drained
+    | HandingOver
     | Listening
     | Doubted
     | Surveyed

@@ -93,6 +93,7 @@ class LocalTask:
     was_started: bool = False
     is_hinted: bool = False
     is_last: bool = False  # see AssignedTask.is_last
+    open_requests: int = 0  # see Drained.open_requests
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False

@@ -23,6 +23,7 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DriverName
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
+from cube.model.reasons import TaskReason
 from cube.model.task import Task
 from cube.worker.core import inputs as i
 from cube.worker.core import time_limits
@@ -172,7 +173,7 @@ class Worker:
                 self._on_recovered(item)
             case i.Observed():
                 self._on_observed(item)
-            case i.Drained():
+            case i.Drained() | i.HandingOver():
                 self._on_drained(item)
             case i.Listening():
                 if local := self._tasks.get(item.task_id):
@@ -420,12 +421,16 @@ class Worker:
             local.due_ms = None
         self._touch(local.id)
 
-    def _on_drained(self, item: i.Drained) -> None:
+    def _on_drained(self, item: i.Drained | i.HandingOver) -> None:
         local = self._tasks.get(item.task_id)
         if local is not None and local.phase is Phase.WITHDRAWING:
-            withdraw(local)
-            if item.may_stop:
-                local.due_ms = None
+            if isinstance(item, i.HandingOver):
+                local.set_status(reason=TaskReason.HANDOVER)
+            else:
+                local.open_requests = item.open_requests
+                withdraw(local)
+                if item.may_stop:
+                    local.due_ms = None
             self._touch(local.id)
 
     def _on_instruction_failed(self, failure: i.InstructionFailed) -> None:

@@ -151,6 +151,17 @@ def test_replaced_task_stays_an_endpoint_until_its_signal_only_if_no_other_task_
     assert cluster.service("n1", "shop", "db").endpoints == ()
 
 
+def test_last_replica_refuses_only_the_proxies_during_a_handover() -> None:
+    cluster = shop("n1", ingress=("shop.example.com",))
+    [task] = cluster.run("shop", "db", "n1")
+    cluster.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(task.id, "update"),)))
+    for reason, count in (("last_replica", 2), ("handover", 1)):
+        cluster.report(task, "stopping", reason=reason)
+        [local] = cluster.plan("n1").local_tasks
+        assert local.networks == ("shop", "shop.db/cube-ingress")[:count]
+        assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(task, 1)),)
+
+
 def test_suspect_nodes_are_excluded_from_endpoints_unless_no_other_nodes_remain() -> None:
     cluster = shop("n1", "n2", "n3")
     one, two = cluster.run("shop", "db", "n1", "n2")

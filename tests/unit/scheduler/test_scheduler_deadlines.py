@@ -76,7 +76,8 @@ def test_rollout_fails_when_an_old_task_never_stops() -> None:
     cluster = cluster_during_update(stop_timeout_ms=60_000)
     [old] = stopping_tasks(cluster)
     cluster.report(old.id, "stopping")
-    pass_ms(cluster, 2 * 60_000 + DEADLINE_MS - 1_000)  # for its requests, and then for its exit
+    # for its requests, for a handover, and then for its exit
+    pass_ms(cluster, 60_000 + 5_000 + 60_000 + DEADLINE_MS - 1_000)
     assert cluster.deployment().version == 2
     pass_ms(cluster, 1_000)
     assert cluster.deployment().rolls_back == 2

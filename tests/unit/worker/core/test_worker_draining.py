@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -44,6 +45,23 @@ def busy_pool(at: int) -> Traffic:
     return one(at % 200 + 2, at % 200 + 1)
 
 
+def blocking_reads(at: int) -> Traffic:
+    return one(at % 5_000 + 200, at % 5_000 + 201)
+
+
+def posts(length_ms: int) -> Scene:
+    """Return requests through a site, of which one begins every second."""
+    return lambda at: Traffic(
+        True,
+        0,
+        tuple(
+            Connection(PROXY, at - begin, at - begin, True, begin)
+            for begin in range(500 - length_ms, at, 1_000)
+            if at - begin < length_ms
+        ),
+    )
+
+
 def first_ms(decide: Callable[[Traffic | None, int], bool], scene: Scene) -> int:
     return next(at for at in itertools.count(0, 100) if decide(scene(at), at))
 
@@ -58,6 +76,14 @@ def first_ms(decide: Callable[[Traffic | None, int], bool], scene: Scene) -> int
         pytest.param(slow_request, {}, 25_000, id="slow request"),
         pytest.param(stream, {}, 7_000, id="streamed reply"),
         pytest.param(lambda at: one(at, at + 1), {}, LIMIT_MS, id="endless request"),
+        pytest.param(lambda at: one(at + 500, at % 1000), {}, LIMIT_MS, id="long download"),
+        pytest.param(lambda at: one(50, at + 500), {}, LIMIT_MS, id="long upload"),
+        pytest.param(blocking_reads, {}, 10_000, id="blocking reads"),
+        pytest.param(blocking_reads, {"stop_timeout_ms": 20_000}, 20_000, id="longer timeout"),
+        pytest.param(lambda at: one(at + 901, at + 900, PROXY), {}, 10_000, id="idle WebSocket"),
+        pytest.param(lambda _: one(200, 201, PROXY), {}, 10_000, id="chatty WebSocket"),
+        pytest.param(lambda at: one(at, at % 3_000, PROXY), {}, 11_000, id="task's heartbeat"),
+        pytest.param(lambda at: one(at % 3_000, at, PROXY), {}, 11_000, id="client's heartbeat"),
         pytest.param(lambda at: one(at + 9_001, at + 9_000), {}, 500, id="idle pool"),
         pytest.param(busy_pool, {}, 600, id="busy pool"),
         pytest.param(lambda at: one(at + 70_000, at + 90_000), {}, 500, id="one-way protocol"),
@@ -94,11 +120,34 @@ def test_withdrawn_task_is_signalled_once_its_requests_have_finished(
         (busy_pool, 200),
         (slow_request, 25_000),
         (stream, 7_000),
+        (blocking_reads, 10_000),
+        (posts(3_000), 5_000),
+        (posts(8_000), LIMIT_MS),
         (lambda at: one(at + 200, at + 201), LIMIT_MS),
     ],
 )
 def test_last_replica_waits_only_for_slow_requests(scene: Scene, withdrawal_ms: int) -> None:
-    assert first_ms(Drain(builders.group(), 0, LIMIT_MS).may_withdraw, scene) == withdrawal_ms
+    drain = Drain(builders.group(), 0, LIMIT_MS, {PROXY})
+    assert first_ms(drain.may_withdraw, scene) == withdrawal_ms
+
+
+@pytest.mark.parametrize(
+    ("before", "scene", "end_ms"),
+    [
+        pytest.param(quiet, quiet, 600, id="no requests"),
+        pytest.param(quiet, lambda _: one(3, 5, PROXY), 600, id="fast requests"),
+        pytest.param(quiet, lambda at: one(at + 101, at + 100), 600, id="idle pool"),
+        pytest.param(quiet, lambda at: slow_request(at + 22_000), 3_000, id="slow request"),
+        pytest.param(quiet, slow_request, 5_000, id="too slow request"),
+        pytest.param(slow_request, slow_request, 600, id="old connection"),
+    ],
+)
+def test_handover_lasts_longer_only_for_recent_slow_requests(
+    before: Scene, scene: Scene, end_ms: int
+) -> None:
+    drain = Drain(builders.group(), 0, LIMIT_MS, {PROXY})
+    drain.may_withdraw(before(0), 0)
+    assert first_ms(partial(drain.is_handed_over, 0), scene) == end_ms
 
 
 class Meter:
@@ -108,10 +157,8 @@ class Meter:
         return self.traffic
 
 
-@pytest.mark.parametrize(("count", "stays_in_service"), [(1, True), (2, False)])
-def test_only_the_last_replica_stays_in_service_while_it_finishes_a_request(
-    count: int, stays_in_service: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
     meter = Meter()
 
     class MeteredDriver(FakeDriver):
@@ -119,7 +166,35 @@ def test_only_the_last_replica_stays_in_service_while_it_finishes_a_request(
             return meter
 
     monkeypatch.setattr("tests.fakes.worker_world.FakeDriver", MeteredDriver)
+    return meter
 
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(("timeout_s", "wait_s"), [(3, 3), (10, 30), (20, 30), (40, 40)])
+def test_request_that_outlasts_the_wait_is_reported_in_the_history(
+    count: int, timeout_s: int, wait_s: int, meter: Meter
+) -> None:
+    meter.traffic = one(50_000, 50_001)
+
+    async def scenario(world: World) -> None:
+        ids = world.run(count=count, stop_timeout_ms=timeout_s * 1_000)
+        for id_ in ids:
+            await world.until_state(id_, TaskState.RUNNING)
+        world.stop(ids[0], "update")
+        await world.pass_ms(wait_s * 1_000 - 500)
+        assert world.host.attempts[NODE, ids[0]].seen.state is RunState.RUNNING
+        await world.until(lambda: world.task(ids[0]).ended, 1_500)
+        entry = world.task(ids[0]).history[-1]
+        assert entry.reason == "requests_open"
+        assert entry.message == "stopped; its stop signal came with 1 request unfinished"
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize(("count", "stays_in_service"), [(1, True), (2, False)])
+def test_only_the_last_replica_stays_in_service_while_it_finishes_a_request(
+    count: int, stays_in_service: bool, meter: Meter
+) -> None:
     async def scenario(world: World) -> None:
         ids = world.run(count=count, env={"FAKE_IGNORE_SIGTERM": "1"})
         for id_ in ids:
