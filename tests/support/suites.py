@@ -108,6 +108,9 @@ FEATURES = {
         "tests/e2e/jobs/test_volume_move.py::test_task_keeps_its_last_write_when_its_volume_moves"
     ),
     "rollouts": "tests/e2e/jobs/test_rollouts.py::test_no_request_fails_during_rolling_update_under_load",
+    "finishing requests before a stop": (
+        "tests/faults/test_sites.py::test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced"
+    ),
     "autoscaling": "tests/e2e/test_autoscaling.py",
     "the dashboard": "tests/e2e/test_dashboard_live.py",
     "one-off commands": (
