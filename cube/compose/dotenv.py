@@ -15,14 +15,22 @@ from cube.model.parsing.tree_text import decoded
 FILE_BYTES_MAX = 64 * 1024
 NAMES_MAX = 4_096
 
-_ASSIGNMENT = re.compile(r"(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_.-]*)[ \t]*(?:([=:])[ \t]*(.*))?")
-_COMMENT = re.compile(r"(?:^|[ \t])#.*")
-_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
-_INSIDE = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*')}
-_ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-# The only characters that count as whitespace in a dotenv file. Other characters that Python treats
-# as whitespace or line breaks are part of the value.
-_BLANKS = " \t"
+# Docker Compose has two kinds of whitespace: blanks around the separator, and Unicode's White_Space
+# before a name and after a value. Only a line feed ends a line.
+_BLANK = r"[ \t\v\f\r\x85\xa0]"
+_SPACES = " \t\n\v\f\r\x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(
+    map(chr, range(0x2000, 0x200B))
+)
+_GAP = re.compile(rf"(?:[{_SPACES}]|#.*)*")
+_NAME = re.compile(
+    rf"(?:export[ \t]{_BLANK}*|(?!export[ \t]))([\w.\[\]-]+){_BLANK}*(?:([=:]){_BLANK}*|\n|\Z)"
+)
+_LINE = re.compile(r".*")
+_QUOTED = {quote: re.compile(rf"(?s){quote}((?:[^{quote}\\]|\\.)*){quote}") for quote in "'\""}
+_ESCAPE = re.compile(r"\\(0[0-9]{0,3}|.)", re.DOTALL)
+_OCTAL = re.compile(r"0[0-3][0-7][0-7]")
+# Interpolation runs next, and turns $$ back into $.
+_ESCAPED = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
 
 
 def read_dotenv(
@@ -49,37 +57,41 @@ def read_dotenv(
         errors.add(path, f"is {len(data)} bytes long; at most {FILE_BYTES_MAX} are read")
         return variables_read
     try:
-        lines = [line.removesuffix("\r") for line in decoded(data).split("\n")]
+        text = decoded(data)
     except BadConfig as bad:
         errors.add(path, bad.errors[0].problem)
         return variables_read
     assigned = dict(earlier or {})
     known = ChainMap(dict(variables or {}), assigned)
     interpolation = Interpolation(errors, known, assumed)
-    number = 0
-    while number < len(lines):
-        line, location = lines[number].lstrip(), f"{path}:{number + 1}"
-        number += 1
-        if not line or line.startswith("#"):
+    position, number = 0, 1
+    counted = 0  # the position up to which `number` has counted lines
+    while (position := _end(_GAP, text, position)) < len(text):
+        number, counted = number + text.count("\n", counted, position), position
+        location, line_end = f"{path}:{number}", _end(_LINE, text, position)
+        if (match := _NAME.match(text, position)) is None:
+            errors.add(location, f"{shown(text[position:line_end].rstrip())} is not NAME=VALUE")
+            position = line_end
             continue
-        match = _ASSIGNMENT.fullmatch(line)
-        if match is None:
-            errors.add(location, f"{shown(line)} is not NAME=VALUE")
-            continue
-        name, separator, text = match[1], match[2], match[3] or ""
-        if is_raw and separator:
-            text = line[match.end(2) :]
-        if separator is None:
+        name, position = match[1], match.end()
+        if match[2] is None:
             variables_read[name] = known.get(name)
             if assumed is not None and name not in known:
                 assumed.setdefault(name, f"{location} is left out")
             continue
-        if text[:1] in ("'", '"') and not is_raw:
-            value, number = _quoted(lines, number, text, location, errors)
-            literal = text[0] == "'"
+        quote = text[position : position + 1]
+        if is_raw:
+            value, position = text[match.end(2) : line_end].removesuffix("\r"), line_end
+        elif quote not in _QUOTED:
+            value = text[position:line_end].partition(" #")[0].rstrip(_SPACES)
+            position = line_end
+        elif quoted := _QUOTED[quote].match(text, position):
+            unescape = _in_single_quotes if quote == "'" else _in_double_quotes
+            value, position = _ESCAPE.sub(unescape, quoted[1]), quoted.end()
         else:
-            value, literal = (text if is_raw else _COMMENT.sub("", text).rstrip(_BLANKS)), is_raw
-        if not literal and "$" in value:
+            errors.add(location, f"has a {quote} without its end")
+            break
+        if "$" in value and not is_raw and quote != "'":
             value = interpolation.text(location, value)
         variables_read[name] = assigned[name] = value
         if len(variables_read) > NAMES_MAX:
@@ -90,32 +102,19 @@ def read_dotenv(
     return variables_read
 
 
-def _quoted(
-    lines: list[str], number: int, text: str, location: str, errors: Errors
-) -> tuple[str, int]:
-    """Return a quoted value, which may span lines, and the number of the following line."""
-    quote, line = text[0], text[1:]
-    inner: list[str] = []
-    while True:
-        body = _INSIDE[quote].match(line)
-        assert body is not None
-        inner.append(body[0])
-        if line.startswith(quote, body.end()):
-            break
-        if number >= len(lines):
-            errors.add(location, f"has a {quote} without its end")
-            return "", number
-        inner[-1] = line  # a trailing backslash is part of the value
-        line, number = lines[number], number + 1
-    rest = line[body.end() + 1 :].strip(_BLANKS)
-    if rest and not rest.startswith("#"):
-        errors.add(location, f"continues after its closing {quote}")
-    value = "\n".join(inner)
-    return (value if quote == "'" else _ESCAPE.sub(_unescaped, value)), number
+def _end(pattern: re.Pattern[str], text: str, position: int) -> int:
+    """Return the end of the pattern's match at `position`, or `position` if it does not match."""
+    return match.end() if (match := pattern.match(text, position)) else position
 
 
-def _unescaped(match: re.Match[str]) -> str:
-    letter = match[1]
-    if letter == "$":
-        return "$$"  # interpolation runs next and turns $$ back into $
-    return _ESCAPED.get(letter, letter if letter in "\"\\'" else match[0])
+def _in_single_quotes(escape: re.Match[str]) -> str:
+    return "'" if escape[1] == "'" else escape[0]
+
+
+def _in_double_quotes(escape: re.Match[str]) -> str:
+    code = escape[1]
+    if _OCTAL.fullmatch(code):
+        return chr(int(code, 8))
+    if code.startswith("0"):  # Docker Compose drops the 0 of a malformed octal number
+        return f"\\{code[1:]}"
+    return _ESCAPED.get(code, escape[0])

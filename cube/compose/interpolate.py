@@ -20,6 +20,7 @@ VALUE_CHARS_MAX = 64 * 1024
 CHARS_MAX = 1 << 20
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_BRACES = re.compile(r"\{.?|[}\n]", re.DOTALL)
 _OPERATORS = (":-", ":?", ":+", "-", "?", "+")
 
 
@@ -130,7 +131,7 @@ class Interpolation:
             )
         if not braced:
             return self._value(path, name[0]), name.end()
-        end = _closing_brace(text, start + 1)
+        end = _closing_brace(text, start)
         if end < 0:
             raise _InterpolationError(f"{shown(text)} has a ${{ without its }}")
         rest = text[name.end() : end]
@@ -183,14 +184,18 @@ class Interpolation:
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """Return the position of the `}` that closes the expression at `start`, or -1 if missing."""
-    depth, position = 1, start
-    while position < len(text):
-        if text.startswith("${", position):
-            depth, position = depth + 1, position + 1
-        elif text[position] == "}":
-            depth -= 1
-            if depth == 0:
-                return position
-        position += 1
-    return -1
+    """Return the position of the `}` that closes the `{` at `start`, or -1 if there is none.
+
+    As in Docker Compose, an expression ends on its own line, and plain braces nest. The character
+    after a `{` is never a brace. If the braces do not balance, the line's last `}` closes them all.
+    """
+    depth, last = 0, -1
+    for found in _BRACES.finditer(text, start):
+        if found[0].endswith("}"):
+            last = found.end() - 1
+        if found[0].endswith("\n"):
+            break
+        depth += 1 if found[0].startswith("{") else -1
+        if depth == 0:
+            break
+    return last

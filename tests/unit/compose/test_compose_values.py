@@ -32,7 +32,7 @@ def interpolate(text: str) -> str:
         ("${B:-${C-${A}}}", "a"), ("${B:-x}y}", "xy}"), ("${B:-{}}", "{}"), ("${B:-a-b:c}", "a-b:c"),
         ("${B:-$$}", "$"), ("$B", ""), ("${B:-:?-+}", ":?-+"),
         ("$", "$"), ("cost $5, $A", "cost $5, a"), ("$2y$05$.x", "$2y$05$.x"),
-        ("${B:-$2y$05$/}", "$2y$05$/"),
+        ("${B:-$2y$05$/}", "$2y$05$/"), ("${A:-http://a/{id}}", "a"), ("${B:-/{id}/x}", "/{id}/x"),
     ],
 )  # fmt: skip
 def test_interpolation_expands_variables_and_defaults(text: str, value: str) -> None:
@@ -161,14 +161,14 @@ def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> N
         ("A", None),
         ("A B=c", 'a.env:1: "A B=c" is not NAME=VALUE'),
         ("\n=x", 'a.env:2: "=x" is not NAME=VALUE'),
-        ("1A=x", "is not NAME=VALUE"),
+        ("A/B=x", "is not NAME=VALUE"),
         ("A='x", "a.env:1: has a ' without its end"),
         ('A="x\ny', 'a.env:1: has a " without its end'),
-        ('A="x" y', 'continues after its closing "'),
+        ('A="x\n"y/z', 'a.env:2: "y/z" is not NAME=VALUE'),
         ("A=${", "a.env:1: "),
         ("A=${ 1}", "begins no variable"),
         ("A=x\n" * 30_000, "bytes long"),
-        ("\xff".encode("latin-1").decode("latin-1"), "is not NAME=VALUE"),
+        ("\xa7=x", "is not NAME=VALUE"),
     ],
 )  # fmt: skip
 def test_malformed_env_file_line_is_reported(text: str, problem: str | None) -> None:
@@ -197,7 +197,8 @@ def test_malformed_env_file_line_is_reported(text: str, problem: str | None) -> 
                 (f"A=x{odd}y\nB=z", f"x{odd}y"), (f'A="x{odd}y"', f"x{odd}y"), (f"A='x{odd}'", f"x{odd}"),
             )
         ],
-        ("A=x\xa0\t ", "x\xa0"), ("A=\u3000x", "\u3000x"), ("A=x\xa0#y", "x\xa0#y"),
+        ("A=x\xa0\t ", "x"), ("A=#x9k", "#x9k"), (r"A='it\'s'", "it's"),
+        ("A=\u3000x", "\u3000x"), ("A=x\xa0#y", "x\xa0#y"),
     ],
 )  # fmt: skip
 def test_env_file_parser_handles_quotes_escapes_and_comments(line: str, value: str) -> None:
