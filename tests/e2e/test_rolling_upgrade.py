@@ -76,10 +76,13 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
     print(f"{len(writer.written)} writes, the longest pause {writer.pause_ms} ms")
 
     writer.check()
+    # The last rollback may still be rolling out, so the nodes can answer at different log indexes.
+    path = "/v1/jobs/turned/versions"
+    wait_for(
+        "the nodes list the same versions",
+        lambda: n1.get(path)["items"] == n2.get(path)["items"] == n3.get(path)["items"],
+    )
     for node in cluster.nodes:
-        assert node.get("/v1/jobs/turned/versions") == cluster.nodes[0].get(
-            "/v1/jobs/turned/versions"
-        )
         assert {task_identity(task) for task in cluster.serving("hello", 3, at=node)} == before
 
     # Node n3 must fail to start with the old version, because the cluster no longer supports that
