@@ -35,6 +35,7 @@ from cube.model.views.forecast import (
 from cube.scheduler import filters
 from cube.scheduler.failures import FAILED_STATES
 from cube.scheduler.locality import local_volumes
+from cube.scheduler.why.shared_hosts import shared_hosts
 
 # The limit on the work for all hosts together. A unit takes about a microsecond.
 WORK_MAX = 10_000_000
@@ -171,7 +172,9 @@ def _host(
                 else one
                 for one in view.groups
             ]
-            views[job_id] = _job_view(job, groups)
+            shared = shared_hosts(before.state, job, before.now_ms, node.id)
+            peers = tuple(one for _, one in shared)
+            views[job_id] = msgspec.structs.replace(_job_view(job, groups), peers=peers)
     down = {
         f"{view.job}/{one.group}"
         for view in views.values()

@@ -16,7 +16,7 @@ from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
-from cube.scheduler import cron, dependencies, pacing, rollout, singleton
+from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
 from cube.scheduler.restart import Next, SlotHistory, slot_history, up_to_date
@@ -444,6 +444,10 @@ class GroupPass:
             for task in waiting
             if anonymous_volumes_of(draft.state, task) or self._keeps_data(task.slot)
         }
+        serving = sum(task.live and task.serving for task in self.tasks)
+        backlog.lacks_majority = 2 * serving < self.group.count and peers.has_casualty(
+            draft.state, draft.job, self.name, self.tasks
+        )
         steps = rollout.next_steps(
             draft.job,
             self.name,

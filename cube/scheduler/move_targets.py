@@ -23,7 +23,7 @@ from cube.model.storage.operations import OperationKind
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
-from cube.scheduler import filters, score
+from cube.scheduler import filters, peers, score
 from cube.scheduler.attributes import satisfies
 
 
@@ -83,14 +83,15 @@ def best_target(
 ) -> Node | None:
     """Return the best node to move the volume set to, or None if no node can run its tasks.
 
-    Prefer the nodes that occur least often in `avoid`, and then the node that has the standby's copy.
-    Then, like the scheduler, prefer nodes that match the groups' affinities and run few of their
-    tasks, and finally the least utilised node.
+    Prefer the nodes that occur least often in `avoid`, then those with the fewest peers, and then
+    the node that has the standby's copy. Then, like the scheduler, prefer nodes that match the
+    groups' affinities and run few of their tasks, and finally the least utilised node.
     """
     slots = list(slots_in_use(state, volume_set))
     copy = usable_copy(state, volume_set)
+    crowds = [one for job, name, _ in slots for one in peers.crowding(state, job, name)]
 
-    def cost(node: Node) -> tuple[int, bool, int, float, str]:
+    def cost(node: Node) -> tuple[int, list[int], bool, int, float, str]:
         points = 0
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
@@ -101,7 +102,8 @@ def best_target(
             score.share(used.memory_bytes, capacity.memory_bytes),
         )
         lacks_copy = copy is None or copy.node_id != node.id
-        return avoid.count(node.id), lacks_copy, points, utilisation, node.name
+        crowd = [one[node.id] for one in crowds]
+        return avoid.count(node.id), crowd, lacks_copy, points, utilisation, node.name
 
     others = [
         node

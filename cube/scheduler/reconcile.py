@@ -16,7 +16,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.reasons import StopReason
 from cube.model.task import Task
-from cube.scheduler import cron, filters, removed_groups
+from cube.scheduler import cron, filters, peers, removed_groups
 from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
@@ -69,19 +69,22 @@ def reconcile(
         elif job.stopped:
             _reconcile_stopped(draft, tasks)
         else:
+            is_urgent = peers.has_casualty(state, job, name, tasks if group.depends_on else ())
             is_behind = any(
                 draft.progress[other].unsettled > draft.progress[other].watched
                 for other in group.depends_on
-                if other in draft.progress
+                if other in draft.progress and (groups[other].one_shot or not is_urgent)
             )
             reconcile_group = (
                 _reconcile_everywhere if job.spec.is_everywhere(group) else _reconcile_counted
             )
             passes.append(reconcile_group(draft, name, group, tasks, is_behind))
+    peers.take_turns(draft, by_group)
     spare_moving_tasks(draft)
     pin_to_volumes(draft)
     pin_to_containers(draft, by_group)
     pin_to_partners(draft, groups, by_group)
+    peers.spread(draft)
     removed_groups.free_capacity(draft)
     wait_for_images(draft, tasks_of_job)
     evaluate_deployment(

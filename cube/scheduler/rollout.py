@@ -129,6 +129,7 @@ class Backlog(msgspec.Struct):
     checks have changed and may now fail. `unreliable` holds the ids of tasks that are not serving,
     or are up to date but not yet stable. Their slots are treated as if a replacement were already
     in progress. The tasks in `stateful` keep data in anonymous volumes, so they must stop first.
+    If the replicas are a quorum that `lacks_majority`, no replacement may become healthy alone.
     """
 
     outdated: list[Task] = []
@@ -137,6 +138,7 @@ class Backlog(msgspec.Struct):
     rechecked: list[Task] = []
     unreliable: set[TaskId] = set()
     stateful: set[TaskId] = set()
+    lacks_majority: bool = False
 
     def may_overlap(self, task: Task, group: GroupSpec) -> bool:
         """Return True unless the task holds something that its replacement needs."""
@@ -186,7 +188,7 @@ def next_steps(
                     chosen.append(_step(task, StopReason.UPDATE, is_start_first=True))
             elif drain_due(nodes.get(task.node_id), now_ms):
                 chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, StepAction.STOP))
-            elif _is_dispensable(job, phase, task):
+            elif _is_dispensable(job, phase, task) or (backlog.lacks_majority and not task.serving):
                 chosen.append(RolloutStep(task, StopReason.UPDATE, StepAction.STOP))
             else:
                 pending.append((task, StopReason.UPDATE, False))

@@ -5,7 +5,7 @@ first:
 
 - points: preferences that outrank the policy. A matching affinity subtracts its weight, each task
   of the group already on the node adds SAME_GROUP_POINTS, and a recent failure there adds
-  FAILED_HERE_POINTS.
+  FAILED_HERE_POINTS. Peers (see peers.py) add more than an affinity subtracts.
 - cost: the policy's own measure, quantised.
 - rank: a permutation of the nodes seeded by the job's name, so that ties do not always go to the
   first node.
@@ -63,6 +63,11 @@ OVERLOAD_UNITS = float(1 << 13)  # reaches COST_MAX at 1,024 times a node's capa
 SAME_GROUP_POINTS = 50
 # maximum number of same-group tasks counted on a node, so that the penalty fits in its bit field
 SAME_GROUP_MAX = 4_000
+# Nodes are ranked by the peers that they have, and each rank adds PEER_POINTS, or one point if the
+# peers are not certain. A replica of a certain peer outweighs all ranks.
+PEER_POINTS = 250
+PEER_RANK_MAX = 15
+PEER_REPLICA_POINTS = PEER_POINTS * (PEER_RANK_MAX + 1)
 # this penalty outweighs all affinities, so any other node is preferred
 FAILED_HERE_POINTS = 100_000
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 
 import msgspec
 
@@ -16,6 +16,20 @@ from cube.model.job import GroupSpec
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.task import NextImage, Task
+
+Member = tuple[str, int]  # a group's name and a slot
+
+
+class Peers(msgspec.Struct, frozen=True, kw_only=True):
+    """The groups from which a request's tasks keep their distance. See peers.py.
+
+    `circles` holds sets of group names, the closest first. `is_certain` is False if the groups are
+    not known to keep data.
+    """
+
+    homes: Mapping[Member, NodeId]
+    circles: tuple[Sequence[str], ...]
+    is_certain: bool
 
 
 class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +58,7 @@ class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 0
     replaces: tuple[TaskId, ...] = ()
     reason: str = ""
+    peers: Peers | None = None
 
 
 class WaitCause(enum.StrEnum):
@@ -58,7 +73,8 @@ class WaitCause(enum.StrEnum):
     RUN = "run"  # an earlier run of the cron job has not finished
     SCHEDULE = "schedule"  # this node cannot evaluate the cron schedule
     ROLLOUT = "rollout"
-    TURN = "turn"  # enough of a batch group's tasks are running (see pacing.py)
+    # enough of a batch group's tasks are running (pacing.py), or a peer is not ready (peers.py)
+    TURN = "turn"
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
     IMPORT = "import"  # the data of a new volume is still arriving

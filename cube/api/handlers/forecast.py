@@ -88,7 +88,7 @@ async def show_forecast(call: Call) -> Reply[ForecastView]:
 def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) -> ForecastView:
     hosts = [_own_part(state, host) for host in found.hosts] if is_app else found.hosts
     return ForecastView(
-        survives=not any(map(_down, hosts)) and not found.unchecked,
+        survives=not any(_down(host) or _outvoted(host) for host in hosts) and not found.unchecked,
         verdict=_verdict(hosts, found.unchecked),
         hosts=() if is_brief else tuple(hosts),
         unchecked=found.unchecked,
@@ -103,6 +103,10 @@ def _own_part(state: ClusterState, host: HostForecastView) -> HostForecastView:
 
 def _down(host: HostForecastView) -> list[str]:
     return [one.job for one in host.jobs if one.outcome == STAYS_DOWN]
+
+
+def _outvoted(host: HostForecastView) -> list[str]:
+    return [one.job for one in host.jobs if one.loses_majority]
 
 
 def _jobs_down(host: HostForecastView, *, is_already: bool) -> list[str]:
@@ -128,6 +132,9 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str
     }:
         jobs = sorted({name for names in down.values() for name in names})
         parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} would stay down without {_any_of(down)}")
+    if crowded := {host.node: names for host in hosts if (names := _outvoted(host))}:
+        outvoted = listed(sorted(set[str]().union(*crowded.values())), NAMES_SHOWN_MAX)
+        parts.append(f"the peers of {outvoted} have no majority without {_any_of(crowded)}")
     if needed := [host.node for host in hosts if not host.keeps_quorum]:
         parts.append(f"there is no quorum without {_any_of(needed)}")
     if unchecked:
@@ -215,7 +222,7 @@ async def risks_of(
     facts = await surroundings(call, state)
     async with call.api.plan_queue.turn(call.actor):
         hosts = await call.api.cluster.forecast_job(state, facts, spec.name, submit)
-    return tuple(host for host in hosts if _down(host))
+    return tuple(host for host in hosts if _down(host) or any(one.peers for one in host.jobs))
 
 
 def _size(state: ClusterState) -> int:

@@ -43,6 +43,7 @@ class ExplanationKind(enum.StrEnum):
     # the tasks are running but unreachable from other tasks; the explanation lists no slots
     NETWORK = "network"
     REFUSED = "refused"  # the egress rules refused a connection, which may be harmless
+    SHARED_HOST = "shared_host"  # peers run on one node; the explanation lists no slots
     CERTIFICATE = "certificate"  # the TLS certificate for an ingress site is overdue
     # The job is in its desired state, but only because its newest version failed and was rolled
     # back. The explanation lists no slots.

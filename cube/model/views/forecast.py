@@ -26,12 +26,25 @@ class GroupForecastView(msgspec.Struct, frozen=True, kw_only=True):
     is_down_already: bool = False
 
 
+class SharedHostView(msgspec.Struct, frozen=True, kw_only=True):
+    """Several peers on one host. If they are a majority, a quorum stops when the host dies."""
+
+    reason: str
+    fix: str
+    is_majority: bool
+
+
 class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The fate of a job after the loss of a host. `outcome` is the worst outcome of its groups."""
 
     job: str
     outcome: str
     groups: tuple[GroupForecastView, ...]
+    peers: tuple[SharedHostView, ...] = ()
+
+    @property
+    def loses_majority(self) -> bool:
+        return any(one.is_majority for one in self.peers)
 
 
 class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,8 +62,8 @@ class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
 class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The effects of losing any one host. `verdict` sums them up in one line.
 
-    `survives` is true if every host was checked, and no job would stay down. `unchecked` names the
-    hosts that would have taken too long to check.
+    `survives` is true if every host was checked, and no job would stay down or lose a majority of its
+    peers. `unchecked` names the hosts that would have taken too long to check.
     """
 
     survives: bool

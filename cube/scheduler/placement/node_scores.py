@@ -5,6 +5,7 @@ A score combines the node's cost from the Scan with the request's preferences an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
@@ -15,7 +16,7 @@ from cube.model.job import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror, Scan
 from cube.scheduler.placement.vector import Bools, Demand, Ints
-from cube.scheduler.work import PlacementRequest
+from cube.scheduler.work import Peers, PlacementRequest
 
 
 class NodeScores(msgspec.Struct, frozen=True):
@@ -49,8 +50,16 @@ def scores_for(
     if score.counts_same_group(demand.policy, request.job.spec.type):
         step = score.SAME_GROUP_POINTS
     points = mirror.affinity_points(group)
-    if (step and on_node) or request.failed_on:
+    peers, peer_points = request.peers, min(step, 1)
+    if peers is not None and peers.is_certain:
+        step, peer_points = score.PEER_REPLICA_POINTS, score.PEER_POINTS
+    ranks = {} if peers is None else _peer_ranks(peers, request.group)
+    if (step and on_node) or request.failed_on or ranks:
         points = np.zeros(len(mirror), dtype=np.int64) if points is None else points
+        for node_id, rank in ranks.items():
+            row = mirror.row(node_id)
+            if row is not None:
+                points[row] += peer_points * min(rank, score.PEER_RANK_MAX)
         for node_id, count in on_node.items() if step else ():
             row = mirror.row(node_id)
             if row is not None:
@@ -69,6 +78,15 @@ def scores_for(
     if blocked is not None:
         combined = np.where(blocked, NO_PLACE, combined)
     return NodeScores(request, demand, scan, on_node, combined, step, limit, one_each)
+
+
+def _peer_ranks(peers: Peers, group: str) -> dict[NodeId, int]:
+    """Rank the nodes that have members of other groups, from 1 for the least crowded."""
+    others = [(name, node_id) for (name, _), node_id in peers.homes.items() if name != group]
+    counts = [Counter(at for name, at in others if name in circle) for circle in peers.circles]
+    loads = {node_id: tuple(one[node_id] for one in counts) for _, node_id in others}
+    order = sorted(set(loads.values()))
+    return {node_id: order.index(load) + 1 for node_id, load in loads.items()}
 
 
 def _limits(

@@ -13,7 +13,7 @@ The rest of the scan is never needed again.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import numpy as np
@@ -27,7 +27,7 @@ from cube.scheduler.placement.heap import by_heap
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror
 from cube.scheduler.placement.node_scores import scores_for
 from cube.scheduler.placement.vector import Demand, Ints
-from cube.scheduler.work import PlacementRequest
+from cube.scheduler.work import Member, PlacementRequest
 
 
 class Picks(msgspec.Struct, frozen=True):
@@ -53,6 +53,7 @@ class Placer:
         self._mirror = mirror
         self._default = default
         self._placed: dict[tuple[JobId, str], list[tuple[Ints, Ints]]] = {}
+        self._peers: dict[JobId, dict[Member, NodeId]] = {}  # those placed in this plan
         mirror.ports.begin(seed)
 
     def demand_of(self, request: PlacementRequest) -> Demand:
@@ -82,6 +83,11 @@ class Placer:
         if wanted <= 0 or not len(self._mirror):
             return _NOWHERE
         demand = self.demand_of(request)
+        if (peers := request.peers) is not None:
+            placed = self._peers.get(request.job.id, {})
+            homes = {key: at for key, at in placed.items() if key[0] in peers.circles[-1]}
+            peers = msgspec.structs.replace(peers, homes={**peers.homes, **homes})
+            request = msgspec.structs.replace(request, peers=peers)
         scores = scores_for(self._mirror, request, demand, self.on_node(request))
         ports = bool(request.spec.ports)
         rows: list[int] | None = None
@@ -95,7 +101,7 @@ class Placer:
             rows = self._with_ports(request, rows, assigned_ports)
         if rows is None:
             rows = by_heap(self._mirror, scores, wanted, assigned_ports)
-        self._take(request, rows)
+        self._take(request, request.slots, rows)
         return Picks(request.slots[: len(rows)], rows, assigned_ports)
 
     def free(self, node_id: NodeId) -> Resources:
@@ -143,7 +149,7 @@ class Placer:
             task_counts[node_id] = task_counts.get(node_id, 0) + 1
             if hosts:
                 assigned_ports.append(hosts)
-        self._take(request, rows)
+        self._take(request, slots, rows)
         return Picks(tuple(slots), rows, assigned_ports)
 
     def _with_ports(
@@ -166,9 +172,11 @@ class Placer:
             assigned_ports.append(hosts)
         return rows
 
-    def _take(self, request: PlacementRequest, rows: list[int]) -> None:
+    def _take(self, request: PlacementRequest, slots: Sequence[int], rows: list[int]) -> None:
         if not rows:
             return
+        for slot, row in zip(slots, rows, strict=False) if request.peers else ():
+            self._peers.setdefault(request.job.id, {})[request.group, slot] = self._mirror.ids[row]
         if len(rows) == 1:
             distinct, counts = np.array(rows, dtype=np.int64), np.ones(1, dtype=np.int64)
         else:

@@ -185,7 +185,7 @@ def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int
 
 
 def _stays_down(host: HostForecastView) -> bool:
-    return any(job.outcome == STAYS_DOWN for job in host.jobs)
+    return any(job.outcome == STAYS_DOWN or job.loses_majority for job in host.jobs)
 
 
 def _print_node_plan(settings: Settings, found: NodePlanView) -> None:

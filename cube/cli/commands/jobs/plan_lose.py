@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, OK, clean
@@ -51,6 +51,11 @@ def print_host(style: Style, host: HostForecastView) -> None:
             f"  {style.paint('no quorum ', 'red')}  too few voters are left, so nothing is replaced"
         )
         out(f"{'':14}fix: {host.quorum_fix}")
+    for one in host.jobs:
+        for shared in one.peers:
+            label = style.paint("peers     ", "red" if shared.is_majority else "yellow")
+            out(f"  {label}  {clean(f'{one.job}: {shared.reason}')}")
+            out(f"{'':14}fix: {clean(shared.fix)}")
     groups = [(job.job, group) for job in host.jobs for group in job.groups]
     for outcome in (STAYS_DOWN, COMES_BACK, STAYS_UP):
         for job, group in groups:
@@ -90,8 +95,14 @@ def note_risks(client: Client, job: str) -> None:
             note(line)
 
 
-def risk_lines(hosts: Iterable[HostForecastView]) -> list[str]:
+def risk_lines(hosts: Sequence[HostForecastView]) -> list[str]:
     lines = [
+        clean(f"{job.job}: {one.reason}; fix: {one.fix}")
+        for host in hosts
+        for job in host.jobs
+        for one in job.peers
+    ]
+    lines += [
         clean(
             f"if {host.node} dies, {job.job}/{one.group} stays down: {one.reason}; fix: {one.fix}"
         )

@@ -352,6 +352,7 @@ def _offer_volume_moves(client: Client, job: JobView) -> None:
         offers = [
             explanation
             for explanation in client.why(job.name).explanations
+            if explanation.slots  # peers that share a host are among the job's risks
             if any(hint.startswith("cube volume move") for hint in explanation.suggestions)
         ]
         print_explanations(offers, note)

@@ -20,6 +20,8 @@ from cube.model.findings import FindingCode
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ScalingView
 
+_REMARKS = (ExplanationKind.ROLLED_BACK, ExplanationKind.REFUSED, ExplanationKind.SHARED_HOST)
+
 
 @command("why")
 @click.argument("name", required=False, metavar="[JOB|TASK]")
@@ -45,9 +47,7 @@ def why(settings: Settings, name: str | None) -> None:
     advice = advice_translator(found)
     problems = client.attention(job)
     is_amiss = any(one.code != FindingCode.ROLLOUT_FAILED for one in problems.items)
-    has_no_problems = not is_amiss and all(
-        item.kind in (ExplanationKind.ROLLED_BACK, ExplanationKind.REFUSED) for item in explanations
-    )
+    has_no_problems = not is_amiss and all(item.kind in _REMARKS for item in explanations)
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))
     if task_id is None:

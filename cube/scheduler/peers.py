@@ -1,0 +1,259 @@
+"""Recognise the members of a quorum, keep them on different nodes, and replace them in turn.
+
+No key marks a quorum, so it is inferred. A service's groups are *peers* if they run the same image,
+in any version, and each keeps data of its own. So are the replicas of one such group. One image may
+serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums` tells them
+apart by their names.
+
+An image's VOLUME is known only once a task has written to it, and it then ties the task to its
+node. Groups with the same image are therefore spread even without data, but only where no affinity
+or policy says otherwise.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import msgspec
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.derived import once_per_object
+from cube.model.ids import NodeId
+from cube.model.images.references import canonical, repository
+from cube.model.job import JobSpec, JobType, PlacementPolicy
+from cube.model.lifecycle import TaskState
+from cube.model.reasons import StopReason
+from cube.model.storage.volumes import plain_path, shared_by, written_by
+from cube.model.task import Task
+from cube.scheduler import filters
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.restart import up_to_date
+from cube.scheduler.rollout import settled_at_ms
+from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
+
+REPLICAS_MAX = 64  # a larger group is not a quorum
+QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
+_NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")  # as in etcd1, shard1a and node-b
+_DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
+
+
+class _Family(msgspec.Struct, frozen=True):
+    """The groups that run one image, and those of them that mount storage of their own."""
+
+    names: tuple[str, ...]
+    declared: frozenset[str]
+
+
+@once_per_object
+def _families(spec: JobSpec) -> dict[str, _Family]:
+    """Return the family of each group, unless its image runs in only one task."""
+    by_image: dict[str, list[str]] = {}
+    for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
+        is_lasting = not (group.one_shot or group.everywhere or group.disposable)
+        if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
+            by_image.setdefault(repository(canonical(group.image)), []).append(name)
+    found = {}
+    for names in by_image.values():
+        if len(members_of(spec, names)) > 1:
+            declared = frozenset(name for name in names if _has_own_storage(spec, name, names))
+            found |= dict.fromkeys(names, _Family(tuple(names), declared))
+    return found
+
+
+def _has_own_storage(spec: JobSpec, name: str, family: Sequence[str]) -> bool:
+    group = spec.groups[name]
+    own = set(written_by(group))
+    own -= {plain_path(mount.source) for mount in group.mounts if mount.is_network}
+    # The project's files are usually settings.
+    copied = {mount.copy_to for mount in group.mounts if mount.copy_to}
+    own -= {mount.source for mount in group.mounts if plain_path(mount.target) in copied}
+    if group.count > 1:
+        own -= set(shared_by(group))
+    for other in family if own else ():
+        if other != name:
+            own -= set(shared_by(spec.groups[other]))
+    return bool(own)
+
+
+def members_of(spec: JobSpec, names: Iterable[str]) -> list[Member]:
+    return [(name, slot) for name in names for slot in range(spec.groups[name].count)]
+
+
+def peers_of(state: ClusterState, job: Job, name: str) -> list[str]:
+    """Return the group's peers and the group itself, or [] if it has neither peers nor replicas."""
+    family = _families(job.spec).get(name)
+    if family is None:
+        return []
+    records = state.volumes.get(job.volumes_id, {}).values()
+    keeping = family.declared | {record.group for record in records if record.target}
+    names = [one for one in family.names if one in keeping]
+    return names if name in names and len(members_of(job.spec, names)) > 1 else []
+
+
+def peer_sets(state: ClusterState, job: Job) -> list[list[str]]:
+    """Return each of the job's sets of peers."""
+    found: list[list[str]] = []
+    for name in _families(job.spec):
+        if not any(name in names for names in found) and (names := peers_of(state, job, name)):
+            found.append(names)
+    return found
+
+
+def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
+    """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
+    by_stem: dict[str, list[str]] = {}
+    for name in names:
+        by_stem.setdefault(_NUMBERING.sub("", name), []).append(name)
+    found = [one for one in by_stem.values() if len(members_of(spec, one)) >= QUORUM_MIN]
+    rest = [name for one in by_stem.values() if one not in found for name in one]
+    return [*found, rest] if rest else found
+
+
+def _quorum_of(spec: JobSpec, names: Iterable[str], name: str) -> list[str]:
+    return next(one for one in quorums(spec, names) if name in one)
+
+
+def homes_of(state: ClusterState, job: Job, names: Collection[str]) -> dict[Member, NodeId]:
+    """Return the node on which each member runs, or has its data while it does not."""
+    groups = job.spec.groups
+    homes = {
+        (task.group, task.slot): task.node_id
+        for task in state.tasks_of_job(job.id)
+        if task.live and task.group in names and task.slot < groups[task.group].count
+    }
+    for name, slot in members_of(job.spec, names):
+        for volume in local_volumes(state, job, name, groups[name], slot)[:1]:
+            homes[name, slot] = volume.node_id
+    return homes
+
+
+# Placement
+
+
+def spread(draft: WorkDraft) -> None:
+    """Tell each of the draft's requests where the other groups with its image are."""
+    state, job = draft.state, draft.job
+    families = _families(job.spec)
+    known: dict[_Family, dict[Member, NodeId]] = {}
+    for at, request in enumerate(draft.requests):
+        name, family = request.group, families.get(request.group)
+        if family is None or request.spec.placement.policy in _DENSE:
+            continue
+        if family not in known:
+            known[family] = _destined(state, job, family.names)
+        is_declared = name in family.declared
+        alike = [one for one in family.names if (one in family.declared) == is_declared]
+        peers = Peers(
+            homes=known[family],
+            circles=(_quorum_of(job.spec, alike, name), alike, family.names),
+            is_certain=bool(peers_of(state, job, name)),
+        )
+        draft.requests[at] = msgspec.structs.replace(request, peers=peers)
+
+
+def _destined(state: ClusterState, job: Job, names: Sequence[str]) -> dict[Member, NodeId]:
+    """Return the members' homes, and the node of each new one that its constraints leave no choice."""
+    homes = homes_of(state, job, names)
+    for name in names:
+        group = job.spec.groups[name]
+        if group.placement.constraints and (name, 0) not in homes:
+            fit = [one.id for one in state.nodes.values() if filters.is_suitable_for(group, one)]
+            if len(fit) == 1:
+                homes[name, 0] = fit[0]
+    return homes
+
+
+def crowding(state: ClusterState, job: Job, name: str) -> tuple[Counter[NodeId], Counter[NodeId]]:
+    """Count by node the members of the group's quorum, and all of its peers."""
+    names = peers_of(state, job, name)
+    homes = homes_of(state, job, names) if names else {}
+    quorum = _quorum_of(job.spec, names, name) if names else []
+    return Counter(at for (one, _), at in homes.items() if one in quorum), Counter(homes.values())
+
+
+# Rollouts
+
+
+def has_casualty(state: ClusterState, job: Job, name: str, tasks: Iterable[Task]) -> bool:
+    """Return True if the group has peers, and an outdated task that does not serve.
+
+    Its peers wait for that task's replacement, which must therefore not wait for them.
+    """
+    is_down = any(task.live and not task.serving and not up_to_date(job, task) for task in tasks)
+    return is_down and bool(peers_of(state, job, name))
+
+
+def take_turns(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None:
+    """Withdraw the stops that would update a serving task while a peer is being replaced.
+
+    A task that does not serve never waits, and neither does a first start. Among a group's own
+    replicas, `update.parallelism` decides.
+    """
+    state, job = draft.state, draft.job
+    updated = [state.tasks[id_] for id_, reason in draft.stops if reason is StopReason.UPDATE]
+    for names in peer_sets(state, job) if updated else ():
+        tasks = [task for name in names for task in by_group.get(name, ())]
+        live = Counter((task.group, task.slot) for task in tasks if task.live)
+        own = [task for task in updated if task.group in names]
+        due = [task for task in own if task.serving and live[task.group, task.slot] == 1]
+        leaving = {(task.group, task.slot) for task in own if not task.serving}
+        for task in due:
+            if awaited := _awaited(draft, names, tasks, leaving, task.group):
+                draft.stops.remove((task.id, StopReason.UPDATE))
+                detail = "peers are replaced one at a time, and {}.{} is not ready".format(*awaited)
+                draft.waiting.append(Waiting(task.group, (task.slot,), WaitCause.TURN, 0, detail))
+            else:
+                leaving.add((task.group, task.slot))
+
+
+def _awaited(
+    draft: WorkDraft, names: list[str], tasks: Sequence[Task], leaving: set[Member], name: str
+) -> Member | None:
+    """Return a member of another group that must be ready before a task of this group may stop."""
+    job, deployment = draft.job, draft.job.deployment
+    newest = {(task.group, task.slot): task for task in sorted(tasks, key=lambda one: one.live)}
+    serving = {key for key, task in newest.items() if task.live and task.serving} - leaving
+    # A new member may be unable to join until the others have been told about it.
+    base = (deployment and job.spec_of(deployment.from_version)) or job.spec
+    members = [
+        (one, slot)
+        for one, slot in members_of(job.spec, names)
+        if (one, slot) in serving or (one in base.groups and slot < base.groups[one].count)
+    ]
+    quorum = {member for member in members if member[0] in _quorum_of(job.spec, names, name)}
+    up, size = len(quorum & serving), len(quorum)
+    since_ms = 0 if deployment is None else deployment.created_at_ms
+    for member in members:
+        task, group = newest.get(member), job.spec.groups[member[0]]
+        if member[0] == name:
+            continue
+        if member in leaving:
+            return member
+        if task is None:
+            continue
+        if member in serving:
+            ready_ms = settled_at_ms(group, task) or 0
+        elif not _is_being_replaced(job, task, since_ms):
+            # It may be down for long, so it counts only if this stop would cost the majority.
+            if member in quorum and 2 * (up - 1) <= size < 2 * up:
+                return member
+            continue
+        elif 2 * up < size and task.state is TaskState.RUNNING:
+            # The majority is gone already, and may not return without the remaining updates.
+            ready_ms = task.started_at_ms + group.update.min_healthy_ms
+        else:
+            return member
+        if ready_ms > draft.now_ms:
+            draft.wake(ready_ms)
+            return member
+    return None
+
+
+def _is_being_replaced(job: Job, task: Task, since_ms: int) -> bool:
+    """Return True if a slot's newest task is on its way out or in because of an update."""
+    if task.state is TaskState.LOST:
+        return False
+    is_new = up_to_date(job, task) and task.created_at_ms >= since_ms
+    return is_new or task.stop_reason is StopReason.UPDATE

@@ -1,0 +1,92 @@
+"""Describe the nodes that several members of a quorum share, and how to separate the members."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.ids import NodeId
+from cube.model.storage.volumes import shared_with
+from cube.model.units import listed
+from cube.model.views.forecast import SharedHostView
+from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
+from cube.model.volume_sets import set_of
+from cube.scheduler import peers
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.move_targets import best_target
+from cube.scheduler.work import Member
+
+
+def shared_hosts(
+    state: ClusterState, job: Job, now_ms: int, only: NodeId | None = None
+) -> Iterator[tuple[str, SharedHostView]]:
+    """Yield each node that peers share, or `only` that one, with the name of one of their groups."""
+    for names in peers.peer_sets(state, job) if len(state.nodes) > 1 else ():
+        for quorum in peers.quorums(job.spec, names):
+            homes = peers.homes_of(state, job, quorum)
+            counts, size = Counter(homes.values()), len(peers.members_of(job.spec, quorum))
+            for node_id, count in sorted(counts.items()):
+                if count < 2 or only not in (None, node_id) or node_id not in state.nodes:
+                    continue
+                here = sorted(member for member, at in homes.items() if at == node_id)
+                is_majority = size >= peers.QUORUM_MIN and 2 * count >= size
+                command = _move(state, job, here, node_id, counts, now_ms)
+                if len(quorum) == 1 and not (is_majority or command):
+                    continue  # there are simply more replicas than nodes
+                labels = [n if job.spec.groups[n].count == 1 else f"{n}.{s}" for n, s in here]
+                reason = (
+                    f"{count} of {size} peers share {state.name_of_node(node_id)} "
+                    f"({listed(labels, NAMES_SHOWN_MAX)})"
+                )
+                if is_majority:
+                    reason += ", so they have no majority without it"
+                fix = command or _obstacle(state, job, here, counts, count)
+                yield here[0][0], SharedHostView(reason=reason, fix=fix, is_majority=is_majority)
+
+
+def explain(state: ClusterState, job: Job, now_ms: int) -> Iterator[Explanation]:
+    for name, one in shared_hosts(state, job, now_ms):
+        kind = ExplanationKind.SHARED_HOST
+        yield Explanation(job.name, name, (), kind, one.reason, suggestions=(one.fix,))
+
+
+def _move(
+    state: ClusterState,
+    job: Job,
+    here: Sequence[Member],
+    node_id: NodeId,
+    counts: Counter[NodeId],
+    now_ms: int,
+) -> str:
+    """Return a command that moves one of the members to a node with fewer peers, or ""."""
+    crowded = {one for one, count in counts.items() if count + 1 >= len(here)}
+    for name, slot in reversed(here):
+        for volume in local_volumes(state, job, name, job.spec.groups[name], slot)[:1]:
+            found = set_of(state, node_id, volume.name)
+            if found is None or found.names != found.named_volumes:
+                continue
+            if sum((job.id, *member) in found.slots for member in here) > 1:
+                continue  # they would move together
+            if target := best_target(state, found, now_ms, excluded=crowded):
+                reference = volume_reference(state, node_id, volume.name)
+                return f"cube volume move {reference} {target.name}"
+    return ""
+
+
+def _obstacle(
+    state: ClusterState, job: Job, here: Sequence[Member], counts: Counter[NodeId], count: int
+) -> str:
+    """Say what must change before the members can be separated."""
+    groups = [job.spec.groups[name] for name, _ in here]
+    linked = Counter(volume for group in groups for volume in shared_with(job.spec, group))
+    if common := sorted(volume for volume, users in linked.items() if users > 1):
+        return f"do not share volume {common[0]} between services, because it ties them to one node"
+    if all(counts[one.id] + 1 >= count for one in state.nodes.values() if one.accepts_tasks):
+        return f"add a node; cube why {job.name} then shows what to move"
+    if any(group.placement.constraints for group in groups):
+        return "relax their placement constraints, or make another node match them"
+    if any(mount.create for group in groups for mount in group.mounts):
+        return "use named volumes, because a host's directories cannot move"
+    return "make room on another node, or add one"

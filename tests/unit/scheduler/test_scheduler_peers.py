@@ -1,0 +1,259 @@
+"""Tests that the members of a quorum get different nodes, and are replaced one at a time."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from cube.cli.commands.jobs.plan_lose import risk_lines
+from cube.manager.forecast import forecast
+from cube.manager.suggestions import why
+from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, WrittenVolume
+from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.forecast import Surroundings
+from cube.model.job import (
+    CheckSpec,
+    CheckType,
+    Constraint,
+    DriverName,
+    GroupSpec,
+    MountSpec,
+    MountType,
+    Placement,
+    UpdatePolicy,
+)
+from cube.model.lifecycle import Desired, Health, TaskState
+from cube.model.resources import Resources
+from cube.model.task import Task
+from cube.model.volume_sets import sets_on
+from cube.scheduler.move_targets import best_target
+from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
+
+CHECK = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
+Groups = dict[str, GroupSpec]
+
+
+def on(node: str) -> Placement:
+    return Placement(constraints=(Constraint("node.name", value=node),))
+
+
+def member(volume: str = "", **changes: Any) -> GroupSpec:
+    mounts = (MountSpec(MountType.VOLUME, "/data", volume),) if volume else ()
+    values = {"driver": DriverName.DOCKER, "image": "etcd:3", "update": UpdatePolicy()}
+    return group(**(values | {"mounts": mounts} | changes))
+
+
+def members(count: int = 3, stem: str = "etcd", **changes: Any) -> Groups:
+    return {f"{stem}{n}": member(f"{stem}{n}", **changes) for n in range(1, count + 1)}
+
+
+def chain(**changes: Any) -> Groups:
+    return {
+        "master": member("m", **changes),
+        "copy1": member("c1", depends_on=("master",), **changes),
+        "copy2": member("c2", depends_on=("master",), **changes),
+    }
+
+
+class Quorum(Cluster):
+    """A cluster whose tasks pass their checks only while `is_well` says so."""
+
+    def __init__(self, nodes: str = "abc") -> None:
+        super().__init__(*nodes)
+        self.is_well: Callable[[Task], bool] = lambda task: True
+        self.stops: list[tuple[int, str]] = []
+        busy = {n: group(placement=on(n), resources=Resources(3000, 0, 0)) for n in nodes[1:]}
+        if busy:
+            self.submit(job("busy", busy))
+            self.roll()
+
+    def deploy(self, groups: Groups) -> Quorum:
+        self.submit(job("db", groups))
+        self.roll()
+        return self
+
+    def tasks(self) -> list[Task]:
+        return [task for task in self.state.tasks.values() if task.job == "db" and task.live]
+
+    def spread(self, prefix: str = "") -> list[int]:
+        nodes = Counter(task.node_id for task in self.tasks() if task.group.startswith(prefix))
+        return sorted(nodes.values())
+
+    def advance_task(self, task: Task) -> None:
+        if task.job == "db" and task.desired is not Desired.RUN and not task.ended:
+            self.stops.append((self.now_ms, task.group))
+        health = Health.HEALTHY if self.is_well(task) else Health.UNKNOWN
+        health = Health.NONE if task.health is Health.NONE else health
+        if task.live and (task.state is not TaskState.RUNNING or task.health is not health):
+            self.report(task.id, "running", health=health)
+        else:
+            super().advance_task(task)
+
+    def pauses_s(self) -> list[float]:
+        times = [at_ms for at_ms, _ in self.stops]
+        return [(later - at_ms) / 1000 for at_ms, later in itertools.pairwise(times)]
+
+    def has_succeeded(self) -> bool:
+        return self.deployment("db").status is DeploymentStatus.SUCCESSFUL
+
+
+@pytest.mark.parametrize(
+    ("groups", "spread"),
+    [
+        (members(), [1, 1, 1]),
+        (members(5), [1, 2, 2]),
+        (chain(), [1, 1, 1]),
+        ({f"etcd{n}": member(f"e{n}", image=f"etcd:{n}") for n in (1, 2, 3)}, [1, 1, 1]),
+        ({name: member() for name in "xyz"}, [1, 1, 1]),
+        ({"main": member("m"), "copy": member("c", count=2)}, [1, 1, 1]),
+        (members(2) | {"etcd3": member("e3", placement=on("a"))}, [1, 1, 1]),
+        (members(placement=on("a")), [3]),
+        (members(resources=Resources(1200, 0, 0)), [3]),
+        ({name: member(name, image=name) for name in "xyz"}, [3]),
+    ],
+)
+def test_peers_get_different_nodes_where_they_fit_however_busy(
+    groups: Groups, spread: list[int]
+) -> None:
+    assert Quorum().deploy(groups).spread() == spread
+
+
+def test_peer_added_later_avoids_the_node_of_a_stopped_peers_data() -> None:
+    cluster = Quorum().deploy(members(2))
+    cluster.do(c.StopJob("db"))
+    cluster.roll()
+    assert cluster.deploy({"added": member("new"), **members(2)}).spread() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("nodes", ["abc", "abcd"])
+def test_quorums_with_one_image_are_each_spread(nodes: str) -> None:
+    groups = members(stem="cfg") | members(stem="shard") | {"watch": member(count=3)}
+    cluster = Quorum(nodes).deploy(groups)
+    assert [cluster.spread(name) for name in ("cfg", "shard", "watch")] == [[1, 1, 1]] * 3
+
+
+def test_move_prefers_a_busy_node_to_one_with_a_peer() -> None:
+    cluster = Quorum().deploy(members(2))
+    used = {task.node_id for task in cluster.tasks()}
+    (source,) = used - {cluster.node("a")}
+    target = best_target(cluster.state, sets_on(cluster.state, source)[0], cluster.now_ms)
+    assert target is not None and target.id not in used
+
+
+@pytest.mark.parametrize("make", [members, chain])
+def test_update_replaces_one_peer_at_a_time(make: Callable[..., Groups]) -> None:
+    cluster = Quorum().deploy(make()).deploy(make(env={"REV": "2"}))
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+def test_restart_replaces_peers_with_only_an_images_volume_one_at_a_time() -> None:
+    cluster = Quorum().deploy({name: member() for name in "xyz"})
+    for number, task in enumerate(cluster.tasks()):
+        written = WrittenVolume(task.id, "/data", str(number) * 64)
+        cluster.do(ReportVolumes(task.node_id, (written,)))
+    cluster.do(c.RestartJob("db"))
+    cluster.roll()
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+def test_services_without_data_are_still_replaced_together() -> None:
+    cluster = Quorum().deploy({name: member() for name in "xyz"})
+    assert cluster.deploy({name: member(user="2") for name in "xyz"}).pauses_s() == [0, 0]
+
+
+def test_sequence_may_take_longer_than_the_deadline() -> None:
+    update = UpdatePolicy(min_healthy_ms=50_000, deadline_ms=60_000)
+    cluster = Quorum().deploy(members(5, update=update))
+    assert cluster.deploy(members(5, update=update, user="2")).has_succeeded()
+
+
+def test_bad_release_stops_only_one_peer() -> None:
+    cluster = Quorum().deploy(members(checks=CHECK))
+    cluster.is_well = lambda task: task.version != 2
+    cluster.deploy(members(checks=CHECK, user="2"))
+    assert {name for _, name in cluster.stops} == {"etcd1"}
+    assert cluster.deployment("db").rolls_back == 2 and cluster.has_succeeded()
+
+
+@pytest.mark.parametrize(("make", "sick"), [(members, "etcd3"), (chain, "copy2")])
+def test_unhealthy_peer_goes_first(make: Callable[..., Groups], sick: str) -> None:
+    cluster = Quorum().deploy(make(checks=CHECK))
+    cluster.is_well = lambda task: (task.group, task.version) != (sick, 1)
+    cluster.roll()
+    cluster.deploy(make(checks=CHECK, user="2"))
+    assert cluster.has_succeeded() and cluster.stops[0][1] == sick
+    assert cluster.pauses_s() == [10, 10]
+
+
+@pytest.mark.parametrize("is_one_group", [False, True])
+@pytest.mark.parametrize("survivors", [(), ("etcd1",)])
+def test_deploy_repairs_a_broken_quorum(is_one_group: bool, survivors: tuple[str, ...]) -> None:
+    def make(**changes: Any) -> Groups:
+        one = {"etcd": member("e", count=3, checks=CHECK, **changes)}
+        return one if is_one_group else members(checks=CHECK, **changes)
+
+    cluster = Quorum().deploy(make())
+    cluster.is_well = lambda task: (
+        task.group in survivors
+        if task.version == 1
+        else sum(one.version == 2 for one in cluster.tasks()) == 3
+    )
+    cluster.roll()
+    cluster.deploy(make(user="2"))
+    assert cluster.has_succeeded() and cluster.deployment("db").version == 2
+
+
+def test_new_members_do_not_hold_up_the_update_that_lets_them_join() -> None:
+    cluster = Quorum().deploy(members(checks=CHECK))
+    cluster.is_well = lambda task: (
+        task.group != "etcd4" or all(one.version == 2 for one in cluster.tasks())
+    )
+    cluster.deploy(members(4, checks=CHECK, user="2"))
+    assert cluster.has_succeeded() and cluster.deployment("db").version == 2
+
+
+@pytest.mark.parametrize(("count", "is_updated"), [(2, True), (3, False)])
+def test_update_during_an_outage_does_not_cost_the_majority(count: int, is_updated: bool) -> None:
+    cluster = Quorum().deploy(members(count))
+    cluster.down("a")
+    cluster.submit(job("db", members(count, user="2")))
+    cluster.roll(60_000)
+    assert bool(cluster.stops) == is_updated
+    summaries = " ".join(one.summary for one in why(cluster.state, cluster.now_ms, "db"))
+    assert ("peers are replaced one at a time" in summaries) != is_updated
+
+
+def remarks(cluster: Quorum) -> list[tuple[str, ...]]:
+    return [(one.summary, *one.suggestions) for one in why(cluster.state, cluster.now_ms, "db")]
+
+
+def test_peers_on_one_node_are_reported_with_the_move_that_separates_them() -> None:
+    cluster = Quorum().deploy(members(placement=on("a")))
+    summary = "3 of 3 peers share a (etcd1, etcd2, etcd3), so they have no majority without it"
+    relax = "relax their placement constraints, or make another node match them"
+    assert remarks(cluster) == [(summary, relax)]
+    assert remarks(cluster.deploy(members())) == [(summary, "cube volume move etcd3 b")]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "groups"),
+    [("a", members()), ("abc", members()), ("abc", {"g": member("v", count=6)})],
+)
+def test_nothing_is_reported_where_nothing_can_be_gained(nodes: str, groups: Groups) -> None:
+    assert remarks(Quorum(nodes).deploy(groups)) == []
+
+
+@pytest.mark.parametrize("groups", [members(), {"etcd": member("e", count=3)}])
+def test_forecast_names_the_host_that_holds_a_majority(groups: Groups) -> None:
+    cluster = Quorum("ab").deploy(groups)
+    voters = frozenset({"x", "y", "z"})
+    hosts = forecast(cluster.state, cluster.now_ms, Surroundings(voters=voters)).hosts
+    assert [host.node for host in hosts for one in host.jobs if one.loses_majority] == ["a"]
+    assert risk_lines(hosts)[0].startswith("db: 2 of 3 peers share a (etcd")
+    assert "fix: add a node" in risk_lines(hosts)[0]
