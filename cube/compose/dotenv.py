@@ -25,6 +25,7 @@ _GAP = re.compile(rf"(?:[{_SPACES}]|#.*)*")
 _NAME = re.compile(
     rf"(?:export[ \t]{_BLANK}*|(?!export[ \t]))([\w.\[\]-]+){_BLANK}*(?:([=:]){_BLANK}*|\n|\Z)"
 )
+_RAW_NAME = re.compile(r"([^= \t\n]+?)(?:(=)|\r?\n|\r?\Z)")
 _LINE = re.compile(r".*")
 _QUOTED = {quote: re.compile(rf"(?s){quote}((?:[^{quote}\\]|\\.)*){quote}") for quote in "'\""}
 _ESCAPE = re.compile(r"\\(0[0-9]{0,3}|.)", re.DOTALL)
@@ -69,7 +70,7 @@ def read_dotenv(
     while (position := _end(_GAP, text, position)) < len(text):
         number, counted = number + text.count("\n", counted, position), position
         location, line_end = f"{path}:{number}", _end(_LINE, text, position)
-        if (match := _NAME.match(text, position)) is None:
+        if (match := (_RAW_NAME if is_raw else _NAME).match(text, position)) is None:
             errors.add(location, f"{shown(text[position:line_end].rstrip())} is not NAME=VALUE")
             position = line_end
             continue

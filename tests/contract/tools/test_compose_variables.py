@@ -95,11 +95,17 @@ def test_interpolation_agrees_with_docker_compose(text: str) -> None:
     assert found == compose_environment({"environment": {"V": text}})
 
 
+@pytest.mark.parametrize("is_raw", [False, True])
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.lists(LINES, min_size=1, max_size=2).map("".join))
 @example("PASSWORD=#x9k\nCHANNEL= #alerts\nLEVEL=info # why\nTITLE='it\\'s'\n2FA=shop\n")
-def test_env_file_agrees_with_docker_compose(text: str) -> None:
+@example("export A=1\n")
+@example("A/B= 'x' # y\r\nS\r\n")
+def test_env_file_agrees_with_docker_compose(is_raw: bool, text: str) -> None:
     errors = Errors()
-    values = read_dotenv("a.env", text.encode(), VARIABLES, errors)
+    values = read_dotenv("a.env", text.encode(), VARIABLES, errors, is_raw=is_raw)
     found = {name: value for name, value in values.items() if value is not None}
-    assert (None if errors.found else found) == compose_environment({"env_file": "a.env"}, text)
+    service = {"env_file": [{"path": "a.env", "format": "raw"} if is_raw else "a.env"]}
+    if any(name.split() != [name] for name in found):
+        errors.add("a.env", "has a name that the job file rejects")
+    assert (None if errors.found else found) == compose_environment(service, text)
