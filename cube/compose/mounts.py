@@ -19,6 +19,7 @@ _ANONYMOUS = "anonymous"  # a temporary key that marks a volume without a name
 _TYPES = ("volume", "bind", "tmpfs")
 # Options that are defaults, or that apply only to other operating systems.
 _IGNORED_OPTIONS = frozenset({"", "rw", "cached", "delegated", "consistent", "private", "rprivate"})
+_OPTIONS = ("nocopy", "z", "Z", *PROPAGATIONS)
 _DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 VOLUMES_FROM_MAX = 16  # maximum number of services whose mounts one service inherits
 
@@ -215,8 +216,14 @@ def _read_short_syntax(
     for option in parts[2].split(",") if len(parts) > 2 else []:
         if option == "ro":
             mount["read_only"] = True
-        elif option not in _IGNORED_OPTIONS:
+        elif option in _OPTIONS:
             _apply_option(reading, path, mount, option)
+        elif option not in _IGNORED_OPTIONS:
+            reading.note(
+                path,
+                f"the option {shown(option)} is ignored, as in Docker Compose; write ro, rw or "
+                "z, with commas between them",
+            )
     is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
         "/"
     )  # the trailing slash distinguishes a directory from a file such as /etc/localtime
@@ -235,7 +242,7 @@ def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> Non
             hint = "on a node with SELinux, run chcon -R -t container_file_t on it"
             reading.note(path, f"the directory is not relabelled: {hint}")
     elif option not in PROPAGATIONS:
-        accepted = f"accepted: ro, rw, nocopy, z, Z, {', '.join(PROPAGATIONS)}"
+        accepted = f"accepted: {', '.join(_OPTIONS)}"
         reading.errors.add(path, f"the option {shown(option)} is not honoured", accepted)
     elif not is_bind:
         reading.note(

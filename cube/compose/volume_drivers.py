@@ -26,7 +26,7 @@ def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, obj
     `users` is the number of services that mount the volume. A bind mount's source may be relative.
     """
     given = volume.pairs("driver_opts")
-    if not given:
+    if not given or not any(given.values()):  # unset variables leave the options empty
         return None
     reading, at = volume.reading, volume.at("driver_opts")
     for key in sorted(given.keys() - {"type", "device", "o"}):

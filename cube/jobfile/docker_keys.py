@@ -19,7 +19,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
-from cube.model.job import HOOKS_MAX, MOUNTS_MAX, DockerOptions
+from cube.model.job import HOOKS_MAX, MOUNTS_MAX, UNMASKED_PATHS, DockerOptions
 from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
 
@@ -63,7 +63,7 @@ _NETWORK = re.compile(r"((container|group):)?[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 # translates them first.
 _SECURITY = re.compile(
     r"no-new-privileges([:=](true|false))?|disable|(label|apparmor|writable-cgroups)[:=].+"
-    r"|seccomp[:=](unconfined|builtin|\{.*)",
+    rf"|{UNMASKED_PATHS}|seccomp[:=](unconfined|builtin|\{{.*)",
     re.DOTALL,
 )
 _SECURITY_ACCEPTED = 'write ["no-new-privileges"], ["apparmor=NAME"] or ["seccomp=unconfined"]'

@@ -190,6 +190,7 @@ class PortSpec(msgspec.Struct, frozen=True):
 
 
 TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
+UNMASKED_PATHS = "systempaths=unconfined"  # the `security_opt` that exposes all of /proc and /sys
 
 
 class MountSpec(msgspec.Struct, frozen=True):

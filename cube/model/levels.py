@@ -22,7 +22,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
-from cube.model.job import SHUTDOWN_DELAY_MS, DriverName, GroupSpec, JobSpec
+from cube.model.job import SHUTDOWN_DELAY_MS, UNMASKED_PATHS, DriverName, GroupSpec, JobSpec
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.units import listed
@@ -101,6 +101,7 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
 DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
 LISTENING_LEVEL = SINCE["Task.listening"]
+UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
@@ -177,6 +178,11 @@ def usable(
     wanted = max((above[name] for name in features_used(body, above)), default=0)
     if isinstance(body, ChangeApp) and ANY_PORTS in body.names:
         wanted = above.get("PortSpec.any_host", wanted)
+    groups = body.spec.groups.values() if isinstance(body, c.SubmitJob) else ()
+    if state.level < UNMASKED_LEVEL and any(
+        UNMASKED_PATHS in g.docker.security_opt for g in groups
+    ):
+        wanted = max(wanted, UNMASKED_LEVEL)
     return _refusal(state, wanted) if wanted else body
 
 

@@ -17,7 +17,7 @@ from cube.drivers.docker.mounts import mount_fields
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
-from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, DockerOptions
+from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
@@ -190,8 +190,10 @@ def _host_config(
         # signal to PID 1 unless it has a handler.
         "Init": options.init,
         "ReadonlyRootfs": options.read_only,
-        "SecurityOpt": _security(launch.docker, settings),
+        "SecurityOpt": [one for one in _security(options, settings) if one != UNMASKED_PATHS],
     }
+    if UNMASKED_PATHS in options.security_opt:  # the engine leaves this option to its clients
+        fixed |= {"MaskedPaths": [], "ReadonlyPaths": []}
     optional: dict[str, object] = {
         "NetworkMode": _network_mode(launch),
         "LogConfig": _log_config(settings, log_driver),

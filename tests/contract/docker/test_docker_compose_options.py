@@ -70,6 +70,22 @@ async def test_options_for_sysctls_dns_and_namespaces_are_applied_to_container(
         await rig.close()
 
 
+async def test_unconfined_system_paths_are_not_covered_by_mounts(docker_host: str) -> None:
+    rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("security_opt",)))
+    await rig.open()
+    try:
+        for options, expected in (((), "covered\n"), (("systempaths=unconfined",), "open\n")):
+            script = "grep -q ' /proc/' /proc/mounts && echo covered || echo open"
+            launch = msgspec.structs.replace(
+                shell(rig.launch(new_task_id()), script), docker=DockerOptions(security_opt=options)
+            )
+            await run(rig, launch)
+            await ended(rig, launch.task_id)
+            assert text(await read(rig, launch.task_id)) == expected
+    finally:
+        await rig.close()
+
+
 async def test_memory_reservation_does_not_act_as_limit(rig: DockerRig) -> None:
     script = "dd if=/dev/zero of=/dev/null bs=200M count=1 2>/dev/null && echo enough; sleep 1000"
     # The Docker engine rejects memory reservations below 6 MiB.

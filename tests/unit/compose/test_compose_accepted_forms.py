@@ -9,6 +9,11 @@ from typing import Any
 
 import pytest
 
+from cube.model.cluster import ClusterState
+from cube.model.commands import SubmitJob
+from cube.model.ids import JobId
+from cube.model.levels import spec_for_level, usable
+from cube.model.security.privileges import required_privileges
 from tests.unit.compose.composing import composed, errors, service, service_errors
 
 
@@ -53,6 +58,29 @@ def test_empty_and_unlimited_values_mean_the_default(tree: dict[str, Any]) -> No
 @pytest.mark.parametrize(("text", "user"), [(":", "0"), ("1000:", "1000"), (":44", "0:44")])
 def test_user_or_group_may_be_empty(text: str, user: str) -> None:
     assert service({"user": text}).user == user
+
+
+@pytest.mark.parametrize("options", ["roz", "RO", "rw,noexec"])
+def test_unknown_mount_option_is_ignored_with_a_warning(options: str) -> None:
+    tree = {"volumes": [f"data:/data:{options}"]}
+    assert not service(tree, volumes={"data": None}).mounts[0].read_only
+    assert "is ignored, as in Docker Compose" in warnings(tree, volumes={"data": None})
+
+
+@pytest.mark.parametrize("options", [{"type": "", "o": "", "device": ""}, {"o": ""}, {}])
+def test_volume_with_empty_driver_options_is_an_ordinary_volume(options: dict[str, str]) -> None:
+    tree = {"volumes": ["data:/data"]}
+    found = service(tree, volumes={"data": {"driver_opts": options}})
+    assert found == service(tree, volumes={"data": None})
+
+
+def test_unconfined_system_paths_need_a_permission_and_upgraded_nodes() -> None:
+    options = ["systempaths=unconfined"]
+    spec = composed({"services": {"web": {"image": "a", "security_opt": options}}}).spec
+    assert required_privileges(spec.groups["web"].docker, ()) == ("security_opt",)
+    body = SubmitJob(spec_for_level(spec, 4), JobId("j1"))
+    assert isinstance(usable(ClusterState(level=4), body), str)
+    assert usable(ClusterState(level=5), body) is body
 
 
 def test_words_after_cmd_shell_are_passed_to_the_shell() -> None:
