@@ -47,6 +47,8 @@ def read_deploy(section: ComposeSection, group: GroupDraft) -> None:
     _count(section, inner, group)
     _restart(section, inner, group)
     _update(inner, group)
+    if endpoint_mode := inner.text("endpoint_mode"):
+        group.put("endpoint_mode", endpoint_mode, inner.at("endpoint_mode"))
     _placement(inner.section("placement", "deploy.placement"), group)
 
 

@@ -203,8 +203,8 @@ SERVICE = {
 }
 
 DEPLOY = {
-    "endpoint_mode": _noted(
-        "a service has one address besides its tasks': tasks.SERVICE lists those", "vip"
+    "endpoint_mode": _honoured(
+        "endpoint_mode; without it, the name of a service with several replicas has one virtual address"
     ),
     "labels": _noted("are not kept, but routes for Traefik or Caddy in them become `ingress`"),
     "mode": _honoured(

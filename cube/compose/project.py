@@ -12,6 +12,7 @@ import msgspec
 from cube.compose import deploy
 from cube.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.compose.builds import order_builds
+from cube.compose.discovery import note_discovery
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
 from cube.compose.mounts import collect_local_paths, sources_by_user
@@ -276,6 +277,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
         _note_overlapping_directories(reading)
     for stored_kind in StoredKind:
         read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
+    note_discovery(reading)
     return volume_prefix
 
 

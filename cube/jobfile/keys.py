@@ -61,6 +61,7 @@ from cube.model.job import (
     MOUNTS_MAX,
     CronSpec,
     DriverName,
+    EndpointMode,
     GroupSpec,
     JobSpec,
     JobType,
@@ -314,6 +315,14 @@ GROUP = Section(
         "groups of a job share one network.",
         example='["back"]',
         more="network.md",
+    ),
+    Key(
+        "endpoint_mode",
+        type=Choice(EndpointMode),
+        applies=lambda group: group.endpoint_mode is not EndpointMode.AUTO,
+        help="What the group's name resolves to: `dnsrr` for the tasks' own addresses, `vip` for one "
+        "virtual address, or `auto` for a single container's own address and otherwise `vip`.",
+        more="network.md#a-services-address",
     ),
     Key(
         "internal",

@@ -22,7 +22,7 @@ from cube.model.images.repository import Repository, split_own
 from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy, Protocol, same_container
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
-from cube.model.network.addressing import Mesh, NetworkSettings
+from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
@@ -417,6 +417,8 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     acme_challenges: immutables.Map[str, Challenge] = immutables.Map()
     # the cluster's own image repositories, keyed by name
     repositories: immutables.Map[str, Repository] = immutables.Map()
+    # the addresses that slots keep, keyed by node number and then by task number
+    kept_addresses: immutables.Map[int, immutables.Map[int, KeptAddress]] = immutables.Map()
     apps: dict[str, App] = {}  # apps, keyed and sorted by name
     notifications: Notifications = NO_NOTIFICATIONS
     outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()

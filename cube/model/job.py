@@ -69,6 +69,14 @@ class Protocol(enum.StrEnum):
     UDP = "udp"
 
 
+class EndpointMode(enum.StrEnum):
+    """The addresses that a group's name resolves to. See JobSpec.names_tasks."""
+
+    AUTO = "auto"
+    VIP = "vip"
+    DNSRR = "dnsrr"
+
+
 class OnPartition(enum.StrEnum):
     """The policy for a task whose node has been cut off from the leader for `lost_after`.
 
@@ -464,6 +472,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     # The data is a cache: anonymous volumes are not kept, and missing data stops no task.
     disposable: bool = False
     time_limit_ms: int = 0  # a task fails for good this long after it was placed; 0 means never
+    endpoint_mode: EndpointMode = EndpointMode.AUTO
 
     @property
     def request_wait_ms(self) -> int:
@@ -554,6 +563,13 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
         """Return True if the group runs one task per suitable node instead of `count` tasks."""
         return group.everywhere or self.type is JobType.SYSTEM
 
+    def names_tasks(self, group: GroupSpec) -> bool:
+        """Return True if the group's name resolves to its tasks instead of its virtual address."""
+        if group.endpoint_mode is not EndpointMode.AUTO:
+            return group.endpoint_mode is EndpointMode.DNSRR
+        is_fixed = self.type is JobType.SERVICE and not (group.everywhere or group.autoscale)
+        return is_fixed and group.count <= 1
+
     @property
     def has_everywhere(self) -> bool:
         """Return True if any group runs on every node.
@@ -584,6 +600,7 @@ IN_PLACE_FIELDS = frozenset(
         "ingress_tls",
         "middlewares",
         "internal",
+        "endpoint_mode",
         "one_shot",
         "everywhere",
     }

@@ -22,7 +22,14 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
-from cube.model.job import SHUTDOWN_DELAY_MS, UNMASKED_PATHS, DriverName, GroupSpec, JobSpec
+from cube.model.job import (
+    SHUTDOWN_DELAY_MS,
+    UNMASKED_PATHS,
+    DriverName,
+    EndpointMode,
+    GroupSpec,
+    JobSpec,
+)
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.units import listed
@@ -38,6 +45,7 @@ SINCE: dict[str, int] = {
     "ApplyPlan.pulls": 5,
     "DockerOptions.metadata": 5,
     "DockerOptions.volumes": 5,
+    "EndpointMode": 5,
     "Enrolled": 5,
     "FailureCode.BAD_ARCHIVE": 5,
     "FailureCode.UPLOAD_BROKEN": 5,
@@ -50,10 +58,12 @@ SINCE: dict[str, int] = {
     "FindingCode.TASKS_DOWN": 5,
     "Forgotten": 5,
     "GroupSpec.disposable": 5,
+    "GroupSpec.endpoint_mode": 5,
     "GroupSpec.time_limit_ms": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
     "JoinTokenRecord.awaited": 5,
+    "KeptAddress": 5,
     "NextImage": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
@@ -74,6 +84,7 @@ SINCE: dict[str, int] = {
     "SetAsideCopy.lost": 5,
     "SetAsideCopy.series": 5,
     "Shutdown": 5,
+    "Snapshot.kept_addresses": 5,
     "Standby.image_differs": 5,
     "Standby.missing_image": 5,
     "StartOneOff.time_limit_ms": 5,
@@ -192,6 +203,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
     Below level 5, assumed resources are reserved, and the default `min_healthy` applies in full.
     Containers with ports get a shutdown delay, because older nodes do not wait for requests.
     `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
+    Every name resolves to a virtual address.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
@@ -201,6 +213,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
             resources=group.resources.expected,
             update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
+            endpoint_mode=EndpointMode.AUTO,
             ports={key: replace(port, any_host=False) for key, port in group.ports.items()},
         )
         for name, group in spec.groups.items()

@@ -13,7 +13,7 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import Protocol as PortProtocol
 from cube.model.network.addressing import PORTS_TAKEN_MAX
 from cube.network.core.host_interface import Network
@@ -271,11 +271,13 @@ class NetworkLoop:
             await self._network_changed.wait()
         return self.real
 
-    async def wait_until_connected(self, address: str) -> None:
-        """Wait until the task with this address is connected, or raise DriverFailed on timeout."""
+    async def wait_until_connected(self, task_id: TaskId) -> None:
+        """Wait until the task is connected, or raise DriverFailed on timeout."""
         try:
             async with asyncio.timeout(READY_TIMEOUT_S):
-                while self.real is None or address not in self.real.clients:
+                while self.real is None or all(
+                    one.task_id != task_id for one in self.real.local_tasks
+                ):
                     await self._network_changed.wait()
         except TimeoutError:
             cause = f": {self._last_error}" if self._last_error else ""

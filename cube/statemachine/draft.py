@@ -18,7 +18,7 @@ from cube.model.images.repository import Repository
 from cube.model.job import GROUPS_MAX
 from cube.model.levels import SINCE
 from cube.model.lifecycle import UNINDEXED, TaskState
-from cube.model.network.addressing import SERVICE_NUMBER_MAX
+from cube.model.network.addressing import SERVICE_NUMBER_MAX, KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.stored_values import Stored, StoredKind
@@ -79,6 +79,9 @@ class Draft:
         self.certificates: MapDraft[str, SiteCertificate] = MapDraft(state.certificates)
         self.challenges: MapDraft[str, Challenge] = MapDraft(state.acme_challenges)
         self.repositories: MapDraft[str, Repository] = MapDraft(state.repositories)
+        self.kept_addresses: NestedMapDraft[int, int, KeptAddress] = NestedMapDraft(
+            state.kept_addresses
+        )
 
     # Nodes
 
@@ -538,4 +541,5 @@ class Draft:
             certificates=self.certificates.finish(),
             acme_challenges=self.challenges.finish(),
             repositories=self.repositories.finish(),
+            kept_addresses=self.kept_addresses.finish(),
         )

@@ -30,6 +30,7 @@ from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.repository import Repository
 from cube.model.levels import check_level
 from cube.model.lifecycle import UNINDEXED, TaskState
+from cube.model.network.addressing import KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
@@ -72,6 +73,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     certificates: list[SiteCertificate] = []
     acme_challenges: list[Challenge] = []
     repositories: list[Repository] = []
+    kept_addresses: list[KeptAddress] = []
     outcomes: list[tuple[CommandId, RememberedOutcome]]
 
 
@@ -130,6 +132,10 @@ def dump_slices(
         "certificates": (state.certificates.values(), lambda certificate: certificate.name),
         "acme_challenges": (state.acme_challenges.values(), lambda challenge: challenge.token),
         "repositories": (state.repositories.values(), lambda repository: repository.name),
+        "kept_addresses": (
+            chain.from_iterable(of_node.values() for of_node in state.kept_addresses.values()),
+            lambda kept: (kept.node_number, kept.number),
+        ),
         "outcomes": (state.outcomes.items(), lambda item: item[1].sequence),
     }
     assert {*heads, *lists} == set(Snapshot.__struct_fields__)
@@ -218,6 +224,7 @@ def load(data: bytes) -> ClusterState:
         repositories=immutables.Map(
             (repository.name, repository) for repository in snapshot.repositories
         ),
+        kept_addresses=_kept_addresses(snapshot.kept_addresses),
         outcomes=immutables.Map(snapshot.outcomes),
         outcome_order=immutables.Map((outcome.sequence, id_) for id_, outcome in snapshot.outcomes),
         outcome_first=first,
@@ -251,6 +258,15 @@ def _volumes(volumes: list[Volume]) -> immutables.Map[JobId, immutables.Map[str,
     for volume in volumes:
         of_job.setdefault(volume.job_id, {})[volume.key] = volume
     return immutables.Map((job_id, immutables.Map(found)) for job_id, found in of_job.items())
+
+
+def _kept_addresses(
+    addresses: list[KeptAddress],
+) -> immutables.Map[int, immutables.Map[int, KeptAddress]]:
+    of_node: dict[int, dict[int, KeptAddress]] = {}
+    for kept in addresses:
+        of_node.setdefault(kept.node_number, {})[kept.number] = kept
+    return immutables.Map((number, immutables.Map(found)) for number, found in of_node.items())
 
 
 def _with_indexes(state: ClusterState, tasks: list[Task]) -> ClusterState:

@@ -102,7 +102,7 @@ class LaunchNetworks:
         if wants_network and launch.network is None:
             self._check_may_use_bridge(launch)
         if launch.network is not None and launch.network.address and self._loop is not None:
-            await self._loop.wait_until_connected(launch.network.address)
+            await self._loop.wait_until_connected(launch.task_id)
         elif self.egress is not None and self._is_on_bridge(launch):
             mac_address = await self.egress.admit(launch.task_id)
             launch = msgspec.structs.replace(launch, mac_address=mac_address)

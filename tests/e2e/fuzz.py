@@ -113,6 +113,7 @@ CONTAINERS = {
             "depends_on": ["db"],
             "depends_on_started": ["db"],
             "templates": True,
+            "endpoint_mode": "dnsrr",
             "ports": {
                 "rtp": {"target": 10_000, "publish": 10_000, "count": 100, "protocol": "udp"},
                 "ftp": {"target": 21, "host": 2_100, "count": 10, "address": "192.0.2.1"},

@@ -107,7 +107,7 @@ def test_engine_resolver_address_gives_only_the_answers_of_cube(tmp_path: Path) 
         run(COMMON + VICTIM)
         run(ISOLATED + THIEF)
         gate, thief = container("victim.gate"), container("thief.late")
-        db, api = (cluster.address_of(f"victim.{name}") for name in ("db", "api"))
+        db, api = (container(f"victim.{name}").run("hostname -i").strip() for name in ("db", "api"))
         stolen = thief.run("hostname -i").strip()
 
         def ask(query: str) -> list[str]:

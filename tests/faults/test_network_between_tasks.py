@@ -10,6 +10,7 @@ import shutil
 import socket
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +19,7 @@ import pytest
 from tests.faults.engines import CHECKOUT
 from tests.faults.networked import (
     INTERFACE,
+    PAUSE_S,
     Clients,
     Container,
     Networked,
@@ -309,6 +311,68 @@ def test_no_request_to_published_port_fails_during_rolling_update(
         )
     assert clients.failures == []
     assert {response.split()[0] for response in clients.responses} == {"v1", "v2"}
+
+
+CACHED = """
+name: cached
+services:
+  client:
+    image: server
+    command: server 80 client
+    deploy: { placement: { constraints: [node.hostname == HOME] } }
+  app:
+    image: server
+    command: server 80 app abrupt
+    environment: { RELEASE: "WORD" }
+    deploy:
+      update_config: { order: start-first, monitor: 1s }
+      placement: { constraints: [node.hostname == THERE] }
+"""
+
+
+def test_address_that_a_client_resolved_once_follows_the_service(
+    shop: Networked, tmp_path: Path
+) -> None:
+    """The client behaves like nginx. No request may fail while a replacement starts first."""
+    file = tmp_path / "cached.yaml"
+
+    def run(number: int, word: str = "") -> None:
+        text = CACHED.replace("HOME", shop.agents[0].name).replace("WORD", word)
+        file.write_text(text.replace("THERE", shop.agents[number - 1].name))
+        shop.cube("run", "--yes", str(file))
+
+    run(2)
+    [client], [app] = (
+        shop.containers(shop.agents[n], f"cached.{name}")
+        for n, name in enumerate(("client", "app"))
+    )
+    cached = app.run("hostname -i").strip()
+    assert cached in client.run("nslookup -type=a app.").split()
+
+    def request() -> str:
+        with client.dial(cached, 80) as sock:
+            return ask(sock, is_last=True)[0]
+
+    def is_served() -> bool:
+        with contextlib.suppress(ConnectionError):
+            return request().startswith("app ")
+        return False
+
+    def change() -> None:
+        run(2, "again")  # to a second address on that host
+        run(1)
+        run(2)  # back to one of the two
+
+    shop.wait_for("the client reaches app", is_served)
+    assert request().split()[2] == client.run("hostname -i").strip()
+    with ThreadPoolExecutor(1) as pool:
+        changing = pool.submit(change)
+        while not wait([changing], PAUSE_S).done:
+            assert request().startswith("app ")
+        changing.result()
+    with pytest.raises(ConnectionRefusedError):
+        wait_for_web(shop)[0].dial(cached, 80)  # it shares no network with app
+    shop.cube("stop", "cached")
 
 
 def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) -> None:

@@ -28,6 +28,7 @@ _SAFE_KEYS = frozenset(
         "depends_on",
         "depends_on_started",
         "on_partition",
+        "endpoint_mode",
         "protocol",
         "address",
         "source",

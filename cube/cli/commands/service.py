@@ -173,15 +173,15 @@ def service_resolve(settings: Settings, name: str) -> None:
 def _resolve(client: Client, found: ServiceView, query: NameQuery) -> None:
     """Print the addresses that the query resolves to, one per line."""
     addresses = [found.vip] if found.vip else []
-    if query.word:
+    if query.word or found.names_tasks:
         tasks = [task for task in client.tasks(found.job, found.group) if task.desired == "run"]
-        if query.word == "tasks":
+        if query.word in ("", "tasks"):
             tasks = [
                 task for task in tasks if task.state == "running" and task.health != "unhealthy"
             ]
         else:
             tasks = [task for task in tasks if task.slot == int(query.word)]
-        addresses = [task.ip for task in tasks if task.ip]
+        addresses = [task.ip for task in tasks if task.ip] or ([] if query.word else addresses)
     for address in addresses:
         out(f"{address}:{query.port}" if query.port else address)
     if query.word and not addresses and found.vip:

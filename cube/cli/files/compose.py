@@ -182,7 +182,8 @@ def for_oldest_node(client: Client, composed: Composed) -> Composed:
     spec = composed.spec
     ports = (port for group in spec.groups.values() for port in group.ports.values())
     is_marked = spec.confidential or any(one.is_confidential for one in composed.to_store)
-    if not is_marked and not any(port.any_host for port in ports):
+    has_mode = any(group.endpoint_mode != "auto" for group in spec.groups.values())
+    if not is_marked and not has_mode and not any(port.any_host for port in ports):
         return composed  # an older agent can read this, so save the request
     from cube.model.levels import CONFIDENTIAL_LEVEL, LEVEL, spec_for_level
 

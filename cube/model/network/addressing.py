@@ -115,6 +115,21 @@ class NetworkSettings(msgspec.Struct, frozen=True):
     transport: Transport = Transport.WIREGUARD
 
 
+class KeptAddress(msgspec.Struct, frozen=True, gc=False):
+    """A task's address that stays with its slot. See cube.statemachine.handlers.task_addresses."""
+
+    node_number: int
+    number: int
+    job: str  # the name, so that a job gets its addresses back after it was removed
+    group: str
+    slot: int
+    index: int  # the log entry that last gave the address to a task
+
+    @property
+    def owner(self) -> tuple[str, str, int]:
+        return self.job, self.group, self.slot
+
+
 def node_network(range_: str, node_number: int) -> str:
     """Return a node's subnet, such as `10.212.3.0/24`."""
     return f"{_address_at(range_, node_number << 8)}/24"

@@ -70,3 +70,4 @@ class ServiceView(msgspec.Struct, frozen=True):
     networks: tuple[str, ...] = ()
     answers: tuple[AnswerView, ...] = ()
     target: int = 0
+    names_tasks: bool = False  # the names resolve to the tasks' own addresses instead of `vip`

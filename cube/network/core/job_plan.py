@@ -31,14 +31,16 @@ from cube.model.exposure import (
     serving_port,
 )
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, OnCheckFailure, PortSpec, Protocol
+from cube.model.job import EndpointMode, GroupSpec, OnCheckFailure, PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.network.addressing import service_address
+from cube.model.network.addressing import KeptAddress, service_address, task_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.reasons import TaskReason
+from cube.model.storage.volumes import shared_by
 from cube.model.task import Task, TaskPort
+from cube.network.core.forwarding import forwards, own_addresses
 from cube.network.core.values import (
     DnsClient,
     Endpoint,
@@ -113,10 +115,12 @@ def part_of(
     family: tuple[Job, ...],
     places: dict[NodeId, MeshNode],
     extra_networks: tuple[str, ...] = (),
+    kept: Iterable[KeptAddress] = (),
 ) -> JobPart:
     """Plan the network for `family`, which holds a job followed by its cron runs.
 
-    All of the job's groups also join the networks in `extra_networks`.
+    All of the job's groups also join the networks in `extra_networks`. `kept` holds the addresses
+    that its slots keep, oldest first.
     """
     job = family[0]
     by_group: dict[str, list[Task]] = {name: [] for name in sorted(job.spec.groups)}
@@ -127,8 +131,12 @@ def part_of(
                 by_group.setdefault(task.group, []).append(task)
     builder = _JobPartBuilder(state, job, places, extra_networks)
     names = names_of(job, by_group)
+    slots_at: dict[str, dict[str, int]] = {}
+    for one in kept:
+        address = task_address(state.settings.network.range, one.node_number, one.number)
+        slots_at.setdefault(one.group, {})[address] = one.slot
     for group, tasks in by_group.items():
-        builder.add(group, names[group], tasks)
+        builder.add(group, names[group], tasks, slots_at.get(group, {}))
     return builder.finish(
         frozenset([task.node_id for tasks in by_group.values() for task in tasks])
     )
@@ -230,8 +238,13 @@ class _JobPartBuilder:
         self._local_tasks: list[TaskAddress] = []
         self._clients: dict[str, DnsClient] = {}
 
-    def add(self, name: str, names: tuple[str, ...], tasks: list[Task]) -> None:
-        """Add one of the job's groups, along with its tasks that have not been released yet."""
+    def add(
+        self, name: str, names: tuple[str, ...], tasks: list[Task], kept: dict[str, int]
+    ) -> None:
+        """Add one of the job's groups, along with its tasks that have not been released yet.
+
+        `kept` maps the addresses that the group keeps to their slots.
+        """
         group = newest_group(self._job, name)
         wanted = openings(group, self._state.level)
         networks = networks_of(self._job, group) + self._extra_networks
@@ -245,6 +258,7 @@ class _JobPartBuilder:
         unhealthy: list[_Backend] = []
         leaving: list[_Backend] = []
         slots: list[tuple[int, int, str]] = []
+        task_at: dict[str, Task] = {}
         for task in tasks:
             place = self._places.get(task.node_id)
             if place is None:  # the task's node is not in the network
@@ -256,6 +270,7 @@ class _JobPartBuilder:
                 self._add_local(task, address, networks, wanted)
             if task.ended or task.one_off:  # a one-off has no names and receives no traffic
                 continue
+            task_at[address] = task
             if task.number:
                 hostnames[address] = self._hostnames(task, group, place)
             if task.desired is not Desired.RUN:
@@ -287,10 +302,34 @@ class _JobPartBuilder:
         )
         # Peers whose health checks call each other could never become healthy if the address led
         # only to healthy tasks.
-        self._services.append(
-            self._with_endpoints(service, group, preferred_backends(backends or unready))
-        )
+        chosen = preferred_backends(backends or unready)
+        service = self._with_endpoints(service, group, chosen)
+        if kept or group.endpoint_mode is EndpointMode.DNSRR:
+            service = self._with_kept(service, group, kept, task_at, chosen)
+        self._services.append(service)
         self._publish(wanted, backends, is_leaving=name not in self._job.spec.groups)
+
+    def _with_kept(
+        self,
+        service: Service,
+        group: GroupSpec,
+        kept: dict[str, int],
+        task_at: dict[str, Task],
+        backends: list[_Backend],
+    ) -> Service:
+        """Return the service with its own addresses and forwards filled in."""
+        own: tuple[str, ...] = ()
+        if self._job.spec.names_tasks(group):
+            is_single = group.endpoint_mode is EndpointMode.AUTO
+            own = own_addresses(kept, task_at, [b.address for b in backends], is_single=is_single)
+        volumes, shared = self._state.volumes.get(self._job.id), shared_by(group)
+        has_data = volumes is not None and any(
+            one.group == service.group and one.name not in shared for one in volumes.values()
+        )
+        containers = {address: task for address, task in task_at.items() if task.number}
+        serving = [endpoint.address for endpoint in service.endpoints]
+        found = forwards(kept, containers, serving, has_data=has_data)
+        return msgspec.structs.replace(service, own_addresses=own, forwards=found)
 
     def _hostnames(self, task: Task, group: GroupSpec, place: MeshNode) -> tuple[str, ...]:
         """Return what `hostname` and `hostname -f` print in the task's container."""

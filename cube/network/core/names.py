@@ -13,6 +13,9 @@
 Clients are identified by source address. A service does not exist for tasks that share no network
 with it. Other names are forwarded upstream, unless they end in `cube`. A task that asks for its own
 service by a short name gets its own address first.
+
+A service's address is its virtual one, or those of its tasks (see cube.network.core.forwarding).
+Programs on the host always get the virtual one, because nothing is forwarded for them.
 """
 
 from __future__ import annotations
@@ -176,7 +179,10 @@ class NameTable:
         client = self._clients.get(address)
         match = None if client is None else self._lookup_in_own_job(name, address, client)
         if match is None and name.endswith(_DOMAIN_SUFFIX):
-            match = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
+            short = name.removesuffix(_DOMAIN_SUFFIX)
+            if not is_task and (entry := self._entry_in_any_job(short)):
+                return _Records(entry.networks, entry.virtual)
+            match = _lookup(self._entry_in_any_job, short)
         if match is None and is_task:
             match = _lookup(self._entry_with_one_label, name)
         return match
@@ -396,6 +402,10 @@ class _Entry:
 
     @cached_property
     def addresses(self) -> tuple[bytes, ...]:
+        return tuple(map(dns.address_record, self.service.own_addresses)) or self.virtual
+
+    @cached_property
+    def virtual(self) -> tuple[bytes, ...]:
         address = self.service.address
         return (dns.address_record(address),) if address else self.healthy
 

@@ -8,7 +8,7 @@ file apply to all of a group's tasks at once. For public ports, see cube.model.e
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import immutables
@@ -18,7 +18,7 @@ from cube.model.derived import are_same
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.addressing import gateway
+from cube.model.network.addressing import KeptAddress, gateway
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.parsing.addresses import is_loopback, split_address
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_version
@@ -42,6 +42,25 @@ class _Ranges(NamedTuple):
 
     everywhere: tuple[PortRange, ...] = ()
     loopback: tuple[HostPort, ...] = ()
+
+
+class _KeptByJob:
+    """An index of the kept addresses by job name. An unchanged job's entry stays the same object."""
+
+    def __init__(self) -> None:
+        self._seen: Mapping[int, Mapping[int, KeptAddress]] = {}
+        self.of: dict[str, tuple[KeptAddress, ...]] = {}  # oldest first
+
+    def update(self, kept: Mapping[int, Mapping[int, KeptAddress]]) -> None:
+        seen, self._seen = self._seen, kept
+        changed: dict[str, set[KeptAddress]] = {}
+        for number in () if kept is seen else {*seen, *kept}:
+            old, new = seen.get(number, {}), kept.get(number, {})
+            for one in () if old is new else {*old.values()} ^ {*new.values()}:
+                changed.setdefault(one.job, set()).add(one)
+        for job, differences in changed.items():
+            if now := differences.symmetric_difference(self.of.pop(job, ())):
+                self.of[job] = tuple(sorted(now, key=lambda one: (one.index, one.slot, one.group)))
 
 
 def plan(
@@ -72,6 +91,7 @@ class Planner:
         self._jobs: object = None
         self._agent_ports: tuple[object, tuple[AgentPort, ...]] = (None, ())  # with their nodes
         self._parts: dict[JobId, tuple[tuple[object, ...], JobPart]] = {}
+        self._kept = _KeptByJob()
         self._last: NodeNetwork | None = None
         # the inputs and the result of _port_ranges(), which looks at every port
         self._ranges: tuple[object, object, _Ranges] = (None, None, _Ranges())
@@ -80,7 +100,15 @@ class Planner:
         self, state: ClusterState, suspects: frozenset[NodeId] = _NO_SUSPECTS
     ) -> NodeNetwork | None:
         """Return the node's plan. If nothing relevant has changed, return the same object as before."""
-        inputs = (state.settings.network, state.nodes, state.jobs, state.tasks, suspects)
+        inputs = (
+            state.settings.network,
+            state.nodes,
+            state.jobs,
+            state.tasks,
+            suspects,
+            state.volumes,
+            state.kept_addresses,
+        )
         if are_same(self._last_inputs, inputs):
             return self._last
         self._last_inputs = inputs
@@ -146,10 +174,13 @@ class Planner:
         nodes that have changed.
         """
         previous, self._parts = self._parts, {}
+        self._kept.update(state.kept_addresses)
         parts = []
         for family in self._families:
             networks = self._ingress_networks if family[0].name == INGRESS_JOB else ()
-            key = (*family, *[state.tasks_by_job.get(job.id) for job in family], networks)
+            kept = self._kept.of.get(family[0].name, ()) if family[0].listed else ()
+            tasks = [state.tasks_by_job.get(job.id) for job in family]
+            key = (*family, *tasks, networks, kept, state.volumes.get(family[0].id))
             before = previous.get(family[0].id)
             if (
                 before is not None
@@ -158,7 +189,7 @@ class Planner:
             ):
                 part = before[1]
             else:
-                part = part_of(state, family, self._places, networks)
+                part = part_of(state, family, self._places, networks, kept)
                 if before is not None and part == before[1]:
                     # keep the old object, so that values derived from it stay cached
                     part = before[1]

@@ -121,6 +121,9 @@ class Service(msgspec.Struct, frozen=True):
     hostnames: tuple[tuple[str, str], ...] = ()
     # (alias, network) pairs for the aliases that exist only on some of the networks
     scoped_names: tuple[tuple[str, str], ...] = ()
+    own_addresses: tuple[str, ...] = ()  # if set, tasks resolve the names to these, not `address`
+    # (address, target) pairs for the kept addresses that lead elsewhere, or nowhere if target is ""
+    forwards: tuple[tuple[str, str], ...] = ()
 
 
 class PublishedPort(msgspec.Struct, frozen=True):

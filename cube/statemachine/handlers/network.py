@@ -1,4 +1,4 @@
-"""Assign overlay network addresses to nodes, services and tasks, and check published ports.
+"""Assign overlay network addresses to nodes and services, and check published ports.
 
 Each address is stored as a unique number. Where it is cheap to do so, a freed number is not reused
 right away.
@@ -10,13 +10,11 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
+from cube.model.cluster import Job, Node, port_key, published_keys
 from cube.model.exposure import Way, openings, with_any_ports
-from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
+from cube.model.job import JobSpec, Protocol
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
-    TASK_NUMBER_MAX,
-    TASK_NUMBER_MIN,
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
@@ -99,36 +97,6 @@ def _free_service_number(taken: bytearray, job: str, group: str) -> int:
     """
     found = taken.find(0, first_service_number(job, group))
     return found if found > 0 else max(0, taken.find(0, 1))
-
-
-def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int:
-    """Return the number of a new task's overlay address on the node, or 0 if it gets no address.
-
-    A task without its own address is reached through its host ports, like a process. This also
-    happens when all numbers are taken. The search starts at a different number for each log entry,
-    so that freed addresses are not reused right away.
-    """
-    if not has_address(draft, node, group):
-        return 0
-    taken = draft.task_numbers(node.id)
-    count = TASK_NUMBER_MAX - TASK_NUMBER_MIN + 1
-    for step in range(count):
-        number: int = TASK_NUMBER_MIN + (draft.index + ordinal + step) % count
-        if not taken >> number & 1:
-            return number
-    return 0
-
-
-def has_address(draft: Draft, node: Node, group: GroupSpec) -> bool:
-    """Return True if the group's tasks get their own network address on this node.
-
-    Only containers without a custom network mode get an address, and only on nodes in the mesh.
-    """
-    return (
-        in_mesh(draft.settings, node)
-        and group.driver is not DriverName.PROCESS
-        and not group.docker.network_mode
-    )
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:

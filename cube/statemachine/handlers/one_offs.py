@@ -28,7 +28,7 @@ from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import runs, stored
 from cube.statemachine.handlers.apps import actor_app
-from cube.statemachine.handlers.network import task_number
+from cube.statemachine.handlers.task_addresses import task_number
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
 

@@ -25,7 +25,12 @@ from cube.model.task import PULLING, HistoryEntry, NextImage, Task, TaskPort
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
-from cube.statemachine.handlers.network import task_number
+from cube.statemachine.handlers.task_addresses import (
+    former_number,
+    has_address,
+    keep_address,
+    task_number,
+)
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
 
@@ -137,6 +142,7 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     if old_group.resources != new_group.resources and not task.released:
         after = msgspec.structs.replace(after, resources=new_group.resources)
     draft.put_task(after, "version")
+    keep_address(draft, job, after)
 
 
 class _GroupPlacer:
@@ -239,10 +245,12 @@ class _GroupPlacer:
         records = sticky(job, placement.group, group, slot) if self._is_sticky else ()
         if records and is_on_other_node(draft, job, records, node_id):
             return "volume"
+        has_data = bool(records)
         if self._has_anonymous:
             kept = anonymous_volumes(draft.base, job, placement.group, group, slot)
             if any(replaced or volume.node_id != node_id for volume in kept):
                 return "volume"
+            has_data = has_data or bool(kept)
         ports: tuple[TaskPort, ...] | None = ()
         if group.ports or placement.ports:
             hosts = placement.ports[position] if placement.ports else ()
@@ -252,7 +260,11 @@ class _GroupPlacer:
         id_ = self._ids.at(ordinal)
         if id_ in self._placed or draft.task(id_) is not None:
             return "id_taken"
-        number = task_number(draft, node, group, ordinal)
+        number = 0
+        if has_address(draft, node, group):
+            owner = (job.name, placement.group, slot)
+            number = former_number(draft, node, owner, before, has_data=has_data)
+            number = number or task_number(draft, node, group, ordinal)
         if ports and not number and not is_loopback(node.facts.advertise):
             ports = _kept_private(ports, loopback_ports(group, draft.level))
         task = msgspec.structs.replace(
@@ -267,6 +279,7 @@ class _GroupPlacer:
             replaces=TaskId(replaced),
         )
         draft.hold(task, reserved)
+        keep_address(draft, job, task, has_data=has_data)
         self._placed[id_] = task
         if records:
             assign_to_node(draft, job, records, node_id)

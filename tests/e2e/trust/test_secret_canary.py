@@ -199,6 +199,7 @@ def test_secret_values_are_hidden_in_the_failures_of_hooks_and_mounts(
         "ingress": ["app.example.com"],
         "ingress_image_port": True,
         "ingress_tls": True,
+        "endpoint_mode": "dnsrr",
         "middlewares": [{"strip_prefixes": ["/api"], "request_headers": {"X-Key": "$P"}}],
     }
     groups = {

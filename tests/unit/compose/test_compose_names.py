@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+from msgspec.structs import replace
+
+from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.diagnostics.warnings import warnings
-from tests.unit.compose.composing import composed, service
+from tests.unit.compose.composing import around, composed, service
 
 
 def test_alias_can_mean_a_different_service_on_each_network() -> None:
@@ -24,6 +28,41 @@ def test_fixed_address_that_another_service_names_gets_a_warning() -> None:
         "db": {"image": "i", "networks": {"default": {"ipv4_address": "172.29.7.2"}}},
     }
     assert any("app names 172.29.7.2" in note for note in composed({"services": services}).notes)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_warned"),
+    [
+        ("- {job_name: a, dns_sd_configs: [{names: [app], type: A, port: 9100}]}", True),
+        ("dns_sd_configs:\n  - names:\n      - db\n      - 'app'\n    type: A", True),
+        ("dns_sd_configs: [{names: [tasks.app]}]\nstatic_configs: [{targets: [app]}]", False),
+        ("server-template web 3 app:9100 resolvers docker", True),
+        ("server-template app 3 other:9100", False),
+        ("# server-template web 3 app:9100", False),
+        ("upstream u { zone u 64k; server app:80 resolve; }", True),
+        ("resolver 127.0.0.11; upstream u { server app:80; }", False),
+        ("reverse_proxy { dynamic a app 80 }", True),
+        ("type: STRICT_DNS\nsocket_address: { address: app, port_value: 80 }", True),
+        ("join_members: [dns+app:7946]", True),
+    ],
+)
+def test_file_that_asks_dns_for_replicas_gets_a_warning_unless_the_mode_is_chosen(
+    text: str, is_warned: bool
+) -> None:
+    directory = LocalFiles({"a": LocalFile(text.encode())}, is_directory=True)
+    where = replace(around(), mounted={"conf": directory})
+
+    def warns(**deploy: object) -> bool:
+        services = {
+            "app": {"image": "i", "deploy": deploy},
+            "web": {"image": "i", "volumes": ["./conf:/conf:ro"]},
+        }
+        found = composed({"services": services}, where).warnings
+        return any("endpoint_mode: dnsrr" in warning for warning in found)
+
+    assert warns(replicas=3) is warns(mode="global") is is_warned
+    assert not warns(replicas=1)
+    assert not warns(replicas=3, endpoint_mode="dnsrr")
 
 
 def test_alias_on_only_some_networks_is_limited_to_them() -> None:

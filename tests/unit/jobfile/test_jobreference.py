@@ -58,6 +58,7 @@ docker.volumes = ["/data"]
 ingress = "a.org"
 ingress_image_port = true
 ingress_tls = true
+endpoint_mode = "dnsrr"
 middlewares = [{ compress = true }]
 [volumes.data]
 move = false

@@ -29,12 +29,13 @@ def test_short_name_of_another_job_resolves_only_if_it_is_shared_and_unambiguous
 def test_task_gets_its_own_address_for_its_own_service() -> None:
     names = Names()
     assert names.ask(names.web, "web") == [names.web]
-    assert names.ask(names.web, "web.shop") == [names.vip("shop", "web")]
+    assert names.ask(names.db[0], "db.shop") == [names.vip("shop", "db")]
 
 
 def test_host_names_links_and_network_aliases_resolve() -> None:
     names = Names()
     queue = container(
+        count=2,
         networks=("shop", "inner"),
         docker=DockerOptions(hostname="queue{{.Task.Slot}}"),
         templates=True,
@@ -107,9 +108,8 @@ def test_name_followed_by_a_network_resolves_only_on_that_network() -> None:
     names.cluster.submit(job("my-mq", {"g": queue}))
     client = address(names.cluster.run("my-mq", "g", "n1")[0], 1)
     names.refresh()
-    vip = [names.vip("my-mq", "g")]
     for name in ("g.my_mq_default", "g.back.end", "far.back.end", "g.shop_default"):
-        assert names.ask(client, name) == vip, name
+        assert names.ask(client, name) == [client], name
     assert names.ask(client, "far.shop_default") == names.ask(names.web, "g.back.end") == "upstream"
 
 

@@ -36,7 +36,7 @@ class Names:
     def __init__(self) -> None:
         cluster = self.cluster = MeshCluster("n1", "n2")
         shop = {
-            "db": container(ports={"sql": SQL}, aliases=("Store", "my_db")),
+            "db": container(count=2, ports={"sql": SQL}, aliases=("Store", "my_db")),
             "web": container(),
             "api": group(ports={"http": PortSpec()}),
         }
@@ -197,10 +197,9 @@ def test_dns_resolves_jobs_and_groups_whose_names_are_reserved_dns_labels() -> N
     names.cluster.submit(job("cube", {"cube": container(), "tasks": container(networks=("shop",))}))
     (task,) = names.cluster.run("cube", "cube", "n1")
     names.refresh()
-    here, vip = address(task, 1), [names.vip("cube", "cube")]
-    assert names.ask(here, "cube") == [here]
-    for name in ("cube.cube", "cube.cube.cube"):
-        assert names.ask(here, name) == vip, name
+    here = address(task, 1)
+    for name in ("cube", "cube.cube", "cube.cube.cube"):
+        assert names.ask(here, name) == [here], name
     assert names.ask(here, "tasks.cube") == names.ask(here, "0.cube") == [here]
     assert names.ask(names.web, "tasks.cube") == [names.vip("cube", "tasks")]
     assert names.ask(names.web, "cube") == []

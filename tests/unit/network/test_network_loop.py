@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cube.model.errors import DriverFailed
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import DriverName, PortSpec, Protocol
 from cube.model.network.addressing import NetworkSettings
 from cube.model.restarts import AnnounceRestart
@@ -200,18 +200,16 @@ def test_agent_does_not_reserve_a_port_that_a_task_listens_on_directly() -> None
 def test_task_start_times_out_with_a_transient_error_if_its_network_is_not_ready() -> None:
     async def main() -> None:
         world = World(networked("a"))
-        address = "10.212.1.2"
-        waiting = asyncio.create_task(world.loop.wait_until_connected(address))
+        waiting = asyncio.create_task(world.loop.wait_until_connected(TaskId("early")))
         await asyncio.sleep(1)
         assert not waiting.done()
         world.loop.on_caught_up()
         await asyncio.sleep(1)
         assert world.loop.real is not None
-        address = next(iter(world.loop.real.clients))
-        await world.loop.wait_until_connected(address)
+        await world.loop.wait_until_connected(world.loop.real.local_tasks[0].task_id)
         with pytest.raises(DriverFailed) as caught:
             async with asyncio.timeout(READY_TIMEOUT_S + 1):
-                await world.loop.wait_until_connected("10.212.1.99")
+                await world.loop.wait_until_connected(TaskId("unknown"))
         assert (caught.value.code, caught.value.transient) == ("network_not_ready", True)
         waiting.cancel()
 

@@ -47,7 +47,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms time_limit_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
-        network_aliases links templates ingress_image_port ingress_tls middlewares autoscale disposable""",
+        network_aliases endpoint_mode links templates ingress_image_port ingress_tls middlewares autoscale
+        disposable""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls

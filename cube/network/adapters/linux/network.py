@@ -94,6 +94,8 @@ class LinuxNetwork:
         self._udp_routes: udp_flows.Routes = {}
         # the range and the earlier routes, if the flows to UDP ports have yet to be checked
         self._udp_check: tuple[str, udp_flows.Routes] | None = None
+        self._forwards: dict[str, tuple[str, bool]] = {}
+        self._redirected: set[str] = set()  # kept addresses whose flows have yet to be checked
         self._was_reloaded = False  # the last call of _apply() replaced the whole table
         self._flush_task: asyncio.Task[None] | None = None
         self._resets = resets.Resets()
@@ -107,7 +109,9 @@ class LinuxNetwork:
         before, self._udp_routes = self._udp_routes, udp_flows.routes(wanted)
         if before != self._udp_routes or (before and self._was_reloaded):
             self._udp_check = (wanted.range, before | (self._udp_check or ("", {}))[1])
-        is_due = self._removed_endpoints or self._udp_check
+        earlier, self._forwards = self._forwards, udp_flows.forwards(wanted)
+        self._redirected |= {address for address, _ in earlier.items() ^ self._forwards.items()}
+        is_due = self._removed_endpoints or self._udp_check or self._redirected
         if is_due and (self._flush_task is None or self._flush_task.done()):
             self._flush_task = asyncio.create_task(self._flush_connections())
 
@@ -117,12 +121,15 @@ class LinuxNetwork:
         This runs in the background, because on a busy host it is slower than applying later
         changes.
         """
-        while self._removed_endpoints or self._udp_check:
+        while self._removed_endpoints or self._udp_check or self._redirected:
+            redirected, self._redirected = self._redirected, set()
             check, self._udp_check = self._udp_check, None
             removed, self._removed_endpoints = self._removed_endpoints, set()
             try:
                 if removed:
                     await asyncio.to_thread(host.flush_connections, removed)
+                if redirected:
+                    await asyncio.to_thread(udp_flows.flush_forwarded, redirected, self._forwards)
                 if check is not None:
                     await asyncio.to_thread(udp_flows.flush, check[0], self._udp_routes, check[1])
             except Unavailable as error:

@@ -101,7 +101,7 @@ def table(
         _entry(wanted, names, all_interfaces),
         _forged_tunnels(wanted, names, port),
         _reply_routing(names),
-        _destination_nat(wanted, names.inbound, processes_at),
+        _destination_nat(wanted, names, processes_at),
         _dns(wanted, names),
         _resolver_impostors(wanted, names),
         _to_node(wanted, names, inside),
@@ -211,8 +211,11 @@ def _reply_routing(names: Names) -> str:
 """
 
 
-def _destination_nat(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
-    """Return the DNAT rules for service addresses and this host's ports."""
+def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> str:
+    """Return the DNAT rules for service addresses, kept addresses and this host's ports.
+
+    Only the client's node forwards a kept address, so that two nodes cannot disagree about it.
+    """
     services, tasks = services_network(wanted.range), tasks_network(wanted.range)
     local = f"ip daddr != {tasks} fib daddr type local dnat ip to meta l4proto . th dport"
     at_one = f"ip daddr != {{ 127.0.0.0/8, {wanted.range} }} fib daddr type local"
@@ -235,11 +238,12 @@ def _destination_nat(wanted: NodeNetwork, inbound: str, processes_at: str) -> st
     rules = "\n    ".join(lines)
     gate = gateway(wanted.range, wanted.number)
     process = f"ip daddr {gate} meta l4proto . th dport @processes dnat ip to {processes_at}"
-    processes = f"meta l4proto tcp {process}\n    iifname {inbound} {process}"
+    processes = f"meta l4proto tcp {process}\n    iifname {names.inbound} {process}"
     return f"""
   chain prerouting {{ type nat hook prerouting priority dstnat - 5;
     ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} goto names
     {processes if processes_at != gate else ""}
+    iifname {names.gateway} ip saddr . ip daddr != @direct dnat ip to ip daddr map @forwards
     ip saddr @outside_nodes {local} map @private_ports
     jump to_task
   }}

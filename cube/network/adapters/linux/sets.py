@@ -6,10 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from cube.model.job import Protocol
-from cube.model.network.addressing import gateway, node_network
+from cube.model.network.addressing import gateway, node_network, service_address
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 from cube.network.adapters.linux.links import INBOUND_PORT, remote
 from cube.network.adapters.linux.names import Names, mac
+from cube.network.core.job_plan import is_ingress_network
 from cube.network.core.port_ranges import merged
 from cube.network.core.values import (
     SLOTS_FEW,
@@ -75,6 +76,7 @@ def filled(
         taken = [f"{entry.protocol} . {entry.port}" for entry in matching]
         yield NftSet("set", name, f"typeof {port}", taken)
     yield from _range_maps(wanted)
+    yield from _forwards(wanted)
     yield _internal(wanted)
     served = [address for address, _ in _vips(wanted)]
     yield NftSet("set", "served", "type ipv4_addr", served)
@@ -113,6 +115,31 @@ def filled(
     yield NftSet("set", "allow", "type ipv4_addr . mark", allowed)
     itself = [f"{task.address} . {task.address}" for task in wanted.local_tasks]
     yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
+
+
+def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
+    """Yield the map of forwarded addresses, and the set of clients that are exempt from it.
+
+    A group's own tasks must be able to reach a peer that is joining or leaving. The proxies follow
+    the state themselves, and may send a request only to the version that they chose.
+    """
+    nowhere = service_address(wanted.range, 0)  # no service has it, so it is refused
+    by_group: dict[object, tuple[tuple[str, str], ...]] = {}  # also by the proxies' network
+    targets: list[str] = []
+    for service in wanted.services:
+        if service.forwards:
+            targets += [f"{address} : {to or nowhere}" for address, to in service.forwards]
+            keys = (service.job_id, service.group), *filter(is_ingress_network, service.networks)
+            by_group |= dict.fromkeys(keys, service.forwards)
+    yield NftSet("map", "forwards", "type ipv4_addr : ipv4_addr", targets)
+    direct = {
+        f"{task.address} . {address}": None
+        for task in (wanted.local_tasks if by_group else ())
+        if (client := wanted.clients.get(task.address))
+        for key in ((client.job_id, client.group), *client.networks)
+        for address, _ in by_group.get(key, ())
+    }
+    yield NftSet("set", "direct", "type ipv4_addr . ipv4_addr", list(direct))
 
 
 def _internal(wanted: NodeNetwork) -> NftSet:

@@ -1,7 +1,7 @@
 """Delete the tracked UDP flows that no longer lead where the rules would send them.
 
 The kernel translates only a flow's first packet and remembers the result for as long as packets
-keep coming. A client that never pauses would otherwise miss every change to a host port.
+keep coming. A client that never pauses would otherwise miss every change to a host port or a kept address.
 """
 
 from __future__ import annotations
@@ -58,6 +58,37 @@ def stale(
         is_forwarded = IPv4Address(source) in cluster
         if source not in (targets or ()) and (targets or is_forwarded):
             yield address, port, source
+
+
+def forwards(network: NodeNetwork) -> dict[str, tuple[str, bool]]:
+    """Map each forwarded address to its target, and to whether a task still has the address."""
+    return {
+        address: (target, address in network.clients)
+        for service in network.services
+        for address, target in service.forwards
+    }
+
+
+def misdirected(
+    flows: set[host.Flow], changed: set[str], now: dict[str, tuple[str, bool]]
+) -> set[tuple[str, ...]]:
+    """Return conntrack's options for the flows that bypass the forwarding of a changed address."""
+    found: set[tuple[str, ...]] = set()
+    for flow in flows:
+        to, source = flow.destination, flow.reply_source
+        if to in changed and source != now.get(to, (to,))[0]:
+            found.add(("--orig-dst", to, "--reply-src", source))
+        # Packets to the address would count as replies to a task that is gone.
+        if flow.source in changed and not now.get(flow.source, ("", True))[1]:
+            found.add(("--orig-src", flow.source))
+    return found
+
+
+def flush_forwarded(changed: set[str], now: dict[str, tuple[str, bool]]) -> None:
+    """Delete the misdirected flows. This blocks."""
+    found = misdirected(host.list_flows("-f", "ipv4", "-p", "udp"), changed, now)
+    for options in sorted(found)[: host.CONNECTIONS_MAX]:
+        attempt("conntrack", "-D", "-p", "udp", *options)
 
 
 def flush(range_: str, now: Routes, before: Routes) -> None:

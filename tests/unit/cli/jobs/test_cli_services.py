@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -59,6 +60,17 @@ def resolve(name: str, services: Sequence[ServiceView] = ALL) -> None:
     settings = settings_with(services)
     assert service_resolve.callback is not None
     service_resolve.callback(settings=settings, name=name)
+
+
+def test_name_of_a_single_container_resolves_to_its_own_address(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    task = SimpleNamespace(desired="run", state="running", health="none", ip="10.1.0.7")
+    settings, db = Settings(), msgspec.structs.replace(DB, names_tasks=True)
+    settings._client = FakeClient(services=lambda: [db], tasks=lambda *_: [task])
+    assert service_resolve.callback is not None
+    service_resolve.callback(settings=settings, name="db")
+    assert capsys.readouterr().out == "10.1.0.7\n"
 
 
 def test_service_addresses_are_printed_one_per_line(
