@@ -23,6 +23,7 @@ from cube.compose.extends import CHAIN_CHARS_SHOWN, ExtendsResolver, Source, Sou
 from cube.compose.interpolate import Interpolation
 from cube.compose.keys import KINDS, SECTIONS
 from cube.compose.merge import Tree, comparable, merged_file
+from cube.compose.notes import Weight
 from cube.compose.placed import YamlNode, beneath, named, placed, settled, size
 from cube.compose.section import Reading
 from cube.compose.yamltext import NODES_MAX, yaml_documents
@@ -97,7 +98,7 @@ class Assembly:
                 source = Source(file.path, project.directory, {})
                 ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
                 root = ready if root is None else settled(merged_file(root, ready))
-        interpolation.note_unset(self._reading.note)
+        interpolation.note_unset(self._reading.note_unset)
         self._reading.filled |= interpolation.filled
         if root is not None:
             root = settled(root)
@@ -303,7 +304,7 @@ class Assembly:
                 continue
             self._reading.dotenvs.add(data)
             found = read_dotenv(
-                named(path), data, outer, self._errors, earlier=own, note=self._reading.note
+                named(path), data, outer, self._errors, earlier=own, note=self._reading.note_unset
             )
             own |= {name: value for name, value in found.items() if value is not None}
         return {**own, **outer}
@@ -337,7 +338,10 @@ class Assembly:
 
     def _report_unused_key(self, key: str, found: YamlNode) -> None:
         if key in ("name", "x-cube"):
-            self._reading.note(found.at, "of a file that is included says nothing")
+            weight = Weight.QUIET if key == "name" else Weight.WARNING
+            self._reading.note(
+                found.at, "has no effect in an included file; move it to the main file", weight
+            )
         elif key != "version" and not key.startswith("x-"):
             self._errors.add(
                 found.at, "unknown key", spelling_hint(key, list(SECTIONS["top level"]))

@@ -123,7 +123,7 @@ def _note_attempts(section: ComposeSection, key: str) -> None:
         section.at(key),
         "counts restarts on one node; after them the task is tried on another node, as often as "
         "reschedule.attempts says (x-cube: { reschedule: { attempts: 1 } })",
-        Weight.QUIET,
+        Weight.NOTE,
     )
 
 
@@ -155,7 +155,7 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
             group.put("update.on_failure", _FAILURE[action], table.at("failure_action"))
         elif action == "continue":
             table.reading.note(
-                table.at("failure_action"), "a rollout that fails is rolled back", Weight.QUIET
+                table.at("failure_action"), "a rollout that fails is rolled back", Weight.NOTE
             )
         elif action is not None:
             accepted = "accepted: pause, rollback, continue"
@@ -167,11 +167,11 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
         for key in ("parallelism", "delay", "monitor", "order", "max_failure_ratio"):
             if table.has(key) and table.raw(key) != update_config.get(key):
                 table.reading.note(
-                    table.at(key), "a rollback goes as update_config says", Weight.QUIET
+                    table.at(key), "a rollback goes as update_config says", Weight.NOTE
                 )
         if table.text("failure_action") == "continue":
             table.reading.note(
-                table.at("failure_action"), "a rollback that fails does not go on", Weight.QUIET
+                table.at("failure_action"), "a rollback that fails does not go on", Weight.NOTE
             )
 
 
@@ -186,7 +186,12 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             continue
         attribute, operator, value = match[1], match[2], match[3]
         if attribute == "node.role" and value.lower() in ("manager", "worker"):
-            continue  # every Cube node counts as both a Swarm manager and a worker
+            table.reading.note(
+                path,
+                "every node is both a manager and a worker; to choose nodes, use node.hostname or "
+                "node.labels",
+            )
+            continue
         name = _ATTRIBUTES.get(attribute)
         if attribute.startswith("node.labels."):
             name = attribute

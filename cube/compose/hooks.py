@@ -40,6 +40,11 @@ def read_hooks(section: ComposeSection, group: GroupDraft) -> None:
             hooks.append(_common_keys(inner))
         if hooks:
             group.put(f"docker.{key}", hooks, section.at(key))
+    if group.get("docker.post_start"):
+        section.reading.note(
+            section.at("post_start"),
+            "if a hook fails, the task is stopped; let a hook that may fail exit with 0",
+        )
     if group.get("docker.pre_stop"):
         grace_ms = section.duration_ms("stop_grace_period")
         grace_ms = GroupSpec().stop_timeout_ms if grace_ms is None else grace_ms

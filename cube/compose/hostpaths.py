@@ -49,6 +49,8 @@ _WEB_ASSET_SUFFIXES = (
     ".woff",
     ".woff2",
 )
+_VOLUMES = "what tasks write to {} is kept in volumes, not in this directory; see cube volume ls"
+_WIDENED = "all users of the container can read {}, not only a group; chmod 600 prevents that"
 READ_ALL = 0o444
 _OTHERS_READ = 0o044
 # A temporary key that marks the per-file mounts generated for a directory. It is removed once all
@@ -105,7 +107,9 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
             reading.errors.add(at, problem, "remove :ro")
         parts = _own_mounts(reading, at, {**mount, "target": target}, other, deeper)
         mounts += [{**part, _NESTED: target} for part in parts]
-        reading.note(at, f"{shown(other)} is mounted inside it, so it cannot be renamed or removed")
+        sentence = f"{shown(other)} is mounted inside it, so it cannot be renamed or removed"
+        topic = "{} are mounted inside other paths, so tasks cannot rename or remove them"
+        reading.note(at, sentence, Weight.NOTE, topic, shown(other))
     return mounts
 
 
@@ -142,7 +146,10 @@ def _own_mounts(
         if not inner:
             reading.note(
                 at,
-                f"there is no {shown(path)} in {reading.inputs.directory}, so it is an empty directory",
+                f"there is no {shown(path)} in {reading.inputs.directory}, so it is an empty "
+                "directory; create it, or remove the mount",
+                topic="{} do not exist, so they are empty directories; create them, or remove the mounts",
+                subject=shown(path),
             )
         return [{**cover[0], "read_only": not inner}]
     files = {
@@ -156,6 +163,9 @@ def _own_mounts(
             at,
             f"empty directories are left out: {shown(f'{path}/{empty[0]}')}{more}; "
             "add a file such as .gitkeep to those that tasks need",
+            topic="empty directories in {} are left out; add a file such as .gitkeep to those "
+            "that tasks need",
+            subject=shown(path),
         )
     if not files and not mounted.trouble:
         if is_read_only:
@@ -163,7 +173,9 @@ def _own_mounts(
         return _volume(reading, at, mount | _ownership(mounted), path)
     if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):
         reading.note(
-            at, f"{shown(path)} is a copy: it does not show what tasks write to its directory"
+            at,
+            f"{shown(path)} is a copy: it does not show what tasks write to its directory; "
+            "remove :ro if it must",
         )
     trouble = mounted.trouble or _shipping_problem(files, is_read_only=is_read_only)
     if trouble:
@@ -212,13 +224,17 @@ def _volume(
         reading.errors.add(at, f"would be the volume {name}, as {shown(other)} is", "NAME:/path")
         return []
     if not files:
-        reading.note(at, f"{shown(path)} has no files yet: its data is in the volume {name}")
+        sentence = f"{shown(path)} has no files yet: its data is in the volume {name}"
+        reading.note(at, sentence, Weight.NOTE, _VOLUMES, shown(path))
     elif not mount.get("read_only"):
         reading.note(
             at,
             f"{shown(path)} is writable, so it is copied into the volume {name}, and each task stays on "
             "the node that has its data; replicas on other nodes have separate data; "
             "add :ro if they only read it",
+            Weight.NOTE,
+            _VOLUMES,
+            shown(path),
         )
     return [{**mount, "type": "volume", "source": name}]
 
@@ -267,6 +283,9 @@ def _files(
         # The file's group means nothing in a container, so what the group may read, all may read.
         mode = file.mode & 0o777 | (READ_ALL if file.mode & _OTHERS_READ else 0o400)
         mode |= 0o200 if is_copied else 0
+        if file.mode & _OTHERS_READ == stat.S_IRGRP:
+            subject = shown(file_path)
+            reading.note(at, _WIDENED.format(subject), topic=_WIDENED, subject=subject)
         tree: dict[str, object] = {
             "type": kind.value,
             "source": ref.name,

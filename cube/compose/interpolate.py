@@ -95,10 +95,10 @@ class Interpolation:
         return result
 
     def note_unset(self, note: Callable[[str, str], None]) -> None:
-        """Call `note` with a location and a message for each variable that was not set."""
+        """Call `note` with a location and the name of each variable that was not set."""
         for name, paths in self.unset.items():
             more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
-            note(f"{paths[0]}{more}", f"{name} is not set, and is taken as empty")
+            note(f"{paths[0]}{more}", name)
 
     def _substitute(self, path: str, text: str, depth: int) -> str:
         if depth > NESTED_MAX:

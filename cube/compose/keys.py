@@ -4,8 +4,7 @@ A test checks the table against the specification's schema, and docs/compose.md 
 it.
 
 - HONOURED: the key is supported, and `words` describes what it maps to.
-- NOTED: the key has no effect in Cube. `cube job convert` reports its path, as a warning if the
-  user may need to act (`weight`).
+- NOTED: the key has no effect in Cube. `weight` decides how that is reported.
 - REFUSED: the application cannot work as specified, so the file is rejected. `hint` suggests an
   alternative.
 
@@ -44,6 +43,10 @@ def _noted(words: str, *neutral: object) -> Key:
     return Key(Support.NOTED, words, "", neutral)
 
 
+def _remarked(words: str, *neutral: object) -> Key:
+    return Key(Support.NOTED, words, "", neutral, Weight.NOTE)
+
+
 def _warned(words: str, *neutral: object) -> Key:
     return Key(Support.NOTED, words, "", neutral, Weight.WARNING)
 
@@ -59,6 +62,7 @@ _NO_ADDRESS = "Cube gives tasks their addresses: others find the service by its 
 _SINGLE_INTERFACE = (
     "nothing: tasks have one interface, and reach all networks of the service through it"
 )
+_NO_REAL_TIME = "real-time scheduling is not set; write deploy.resources.reservations.cpus instead"
 _NO_LABELS = "labels of this are not kept"
 _STORED = (
     "Cube keeps secrets and configs itself",
@@ -83,7 +87,9 @@ TOP = {
 SERVICE = {
     "annotations": _warned("are not passed to the engine; write labels instead"),
     "attach": _noted("cube run shows how tasks become healthy; cube logs shows what they print"),
-    "blkio_config": _warned("limits of block devices are not set"),
+    "blkio_config": _warned(
+        "limits of block devices are not set; limit disk traffic in the program"
+    ),
     "build": _honoured(
         "`cube run --build` builds the image and sends it to the cluster, which has to have it without "
         "--build; without `image` it is called PROJECT-SERVICE"
@@ -101,8 +107,8 @@ SERVICE = {
     "cpu_percent": _noted(_NO_WINDOWS),
     "cpu_period": _honoured("with cpu_quota: resources.cpu_max"),
     "cpu_quota": _honoured("divided by cpu_period: resources.cpu_max"),
-    "cpu_rt_period": _warned("real-time scheduling is not set"),
-    "cpu_rt_runtime": _warned("real-time scheduling is not set"),
+    "cpu_rt_period": _warned(_NO_REAL_TIME),
+    "cpu_rt_runtime": _warned(_NO_REAL_TIME),
     "cpu_shares": _warned("is not set; write deploy.resources.reservations.cpus instead", 0, 1024),
     "cpus": _honoured("resources.cpu_max, as deploy.resources.limits.cpus"),
     "cpuset": _warned("tasks are not tied to processors; cpus sets a limit"),
@@ -172,7 +178,7 @@ SERVICE = {
     ),
     "provider": _refused("is run by a plugin of Docker Compose"),
     "pull_policy": _honoured("docker.pull: always, never, missing; by age: always (see images.md)"),
-    "pull_refresh_after": _noted("images are not pulled again by age"),
+    "pull_refresh_after": _remarked("images are not pulled again by age"),
     "read_only": _honoured("docker.read_only"),
     "restart": _honoured(
         "restart.policy and attempts; without it on-failure, or never if others wait for it to complete"
@@ -187,7 +193,7 @@ SERVICE = {
     "stdin_open": _honoured("docker.stdin_open"),
     "stop_grace_period": _honoured("stop_timeout"),
     "stop_signal": _honoured("stop_signal; without it, the image's STOPSIGNAL"),
-    "storage_opt": _warned("options of the storage driver are not set"),
+    "storage_opt": _warned("options of the storage driver are not set; set them in daemon.json"),
     "sysctls": _honoured("docker.sysctls"),
     "tmpfs": _honoured("mounts of type tmpfs"),
     "tty": _honoured("docker.tty"),
@@ -215,16 +221,14 @@ DEPLOY = {
     "replicas": _honoured("count, unless `x-cube.autoscale` is set"),
     "resources": _honoured("resources"),
     "restart_policy": _honoured("restart"),
-    "rollback_config": _honoured(
-        "nothing: a rollback follows update_config; a warning if it differs"
-    ),
+    "rollback_config": _honoured("nothing: a rollback follows update_config; a note if it differs"),
     "update_config": _honoured("update"),
 }
 
 UPDATE = {
     "delay": _honoured("update.min_healthy, if it is longer than monitor or its default of 10s"),
     "failure_action": _honoured("update.on_failure: pause or rollback"),
-    "max_failure_ratio": _noted("a rollout fails when one task has no restarts left", 0, "0"),
+    "max_failure_ratio": _remarked("a rollout fails when one task has no restarts left", 0, "0"),
     "monitor": _honoured("update.min_healthy"),
     "order": _honoured("update.order"),
     "parallelism": _honoured("update.parallelism; 0 is all at once"),
@@ -322,7 +326,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "deploy.update_config": UPDATE,
     "deploy.rollback_config": {
-        key: _honoured("as update_config; a warning if it differs") for key in UPDATE
+        key: _honoured("as update_config; a note if it differs") for key in UPDATE
     },
     "depends_on": {
         "condition": _honoured(
@@ -387,11 +391,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "logging": {
         "driver": _warned(
-            "is not used: the node's engine keeps what tasks print, and cube logs reads it",
+            "is not used: the node's engine keeps what tasks print; read it with cube logs",
             "json-file",
             "local",
-            "journald",
-            "none",
         ),
         "options": _noted("Cube keeps what tasks print by its own bounds"),
     },
@@ -415,11 +417,15 @@ SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "driver_opts": _honoured(_SINGLE_INTERFACE),
         "gw_priority": _honoured(_SINGLE_INTERFACE),
-        "interface_name": _warned("is not set; a task has a single interface, eth0", "eth0"),
-        "ipv4_address": _noted(_NO_ADDRESS),
-        "ipv6_address": _noted(_NO_ADDRESS),
-        "link_local_ips": _noted(_NO_ADDRESS),
-        "mac_address": _warned("is not set; a task gets a new MAC address at each start"),
+        "interface_name": _warned(
+            "is not set; let the program use eth0, a task's only interface", "eth0"
+        ),
+        "ipv4_address": _remarked(_NO_ADDRESS),
+        "ipv6_address": _remarked(_NO_ADDRESS),
+        "link_local_ips": _remarked(_NO_ADDRESS),
+        "mac_address": _warned(
+            "is not set, and changes at each start; use network_mode: host if it must not"
+        ),
         "priority": _honoured(_SINGLE_INTERFACE),
     },
     "service secrets": _FILE_REFERENCE,
@@ -461,9 +467,13 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "default",
             "overlay",
         ),
-        "driver_opts": _honoured("nothing: it is Cube's own network"),
+        "driver_opts": _honoured(
+            "nothing: it is Cube's own network; a warning if they limit access"
+        ),
         "enable_ipv4": _noted("tasks have IPv4 addresses", True),
-        "enable_ipv6": _warned("tasks have only IPv4 addresses; published ports answer over IPv6"),
+        "enable_ipv6": _warned(
+            "tasks have only IPv4 addresses, so let them listen on those; published ports answer over IPv6"
+        ),
         "external": _honoured(
             "its name as it is; services of all jobs on it reach each other. `host` "
             "and `none`: docker.network_mode"
@@ -471,7 +481,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "internal": _honoured(
             "internal, if all of a service's networks are; its ports are then not published"
         ),
-        "ipam": _noted(
+        "ipam": _remarked(
             _NO_ADDRESS, {"driver": "default"}, {"config": []}, {"driver": "default", "config": []}
         ),
         "labels": _honoured("nothing: it is Cube's own network"),

@@ -6,6 +6,7 @@ import posixpath
 import stat
 
 from cube.compose.hostpaths import READ_ALL, mounts_of, settle_parts
+from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
 from cube.compose.tmpfs import long_syntax_mode, read_tmpfs_options
 from cube.model.job import TIME_ZONE_FILES, DriverName
@@ -20,7 +21,6 @@ _TYPES = ("volume", "bind", "tmpfs")
 # Options that are defaults, or that apply only to other operating systems.
 _IGNORED_OPTIONS = frozenset({"", "rw", "cached", "delegated", "consistent", "private", "rprivate"})
 _OPTIONS = ("nocopy", "z", "Z", *PROPAGATIONS)
-_DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 VOLUMES_FROM_MAX = 16  # maximum number of services whose mounts one service inherits
 
 
@@ -45,10 +45,6 @@ def read_mounts(
     origins: list[str] = []
     listed = _take_anonymous(section, group, _last_at_each_target(reading, listed))
     for path, mount in listed:
-        if mount.get("source") in _DOCKER_SOCKETS:
-            reading.note(
-                path, "through the Docker socket, a task sees only the containers of its own node"
-            )
         beside = mount.pop("beside", None)
         expanded = [mount] if beside is None else mounts_of(reading, path, mount, str(beside))
         mounts += expanded
@@ -114,8 +110,8 @@ def _volume_mounts(
         visited.append(path)
         reading.note(
             section.at("volumes_from"),
-            f"shares the volumes that the file lists for {name}, but not those that only its image "
-            "declares, and does not wait for it: list them, and add depends_on",
+            "shares the volumes that the file lists for the other service, but not those that only "
+            "its image declares, and does not wait for it; list them, and add depends_on",
         )
         keys = {key: tree.get(key) for key in ("volumes", "volumes_from")}
         for at, mount in _volume_mounts(
@@ -142,7 +138,10 @@ def _last_at_each_target(
     for path, mount in listed:
         target = plain_path(str(mount["target"]))
         if target in by_target and by_target[target][1] != mount:
-            reading.note(by_target[target][0], f"is replaced by a later mount at {shown(target)}")
+            reading.note(
+                by_target[target][0],
+                f"is replaced by a later mount at {shown(target)}; remove one of them",
+            )
         by_target[target] = (path, mount)
     return list(by_target.values())
 
@@ -246,7 +245,9 @@ def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> Non
         reading.errors.add(path, f"the option {shown(option)} is not honoured", accepted)
     elif not is_bind:
         reading.note(
-            path, f"{option} has no effect, because only a path of a node propagates mounts"
+            path,
+            f"{option} has no effect, because only a path of a node propagates mounts; write "
+            "an absolute path",
         )
     elif (mount["source"], option) != ("/", "rslave"):  # which is the engine's default for /
         mount["options"] = option
@@ -272,6 +273,10 @@ def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
 _SYSTEM_DIRECTORIES = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
 
 
+def is_system_path(path: str) -> bool:
+    return path == "/" or any(f"{path}/".startswith(f"{top}/") for top in _SYSTEM_DIRECTORIES)
+
+
 def _create_if_missing(
     reading: Reading, path: str, mount: dict[str, object], *, is_asked: bool = False
 ) -> None:
@@ -283,15 +288,8 @@ def _create_if_missing(
         if not mount.get("read_only"):
             reading.note(path, 'is writable, so it needs allow = ["bind"]; add :ro to avoid that')
         return
-    is_system = any(source == top or source.startswith(f"{top}/") for top in _SYSTEM_DIRECTORIES)
-    if not is_asked and (mount.get("read_only") or source == "/" or is_system):
-        return
-    mount["create"] = True
-    reading.note(
-        path,
-        f"each node has a {shown(source, 120)} of its own: tasks stay on the one where they first "
-        "run, which deploy.placement.constraints can name",
-    )
+    if is_asked or not (mount.get("read_only") or is_system_path(source)):
+        mount["create"] = True
 
 
 def _read_long_syntax(
@@ -346,7 +344,7 @@ def _select_subpath(reading: Reading, path: str, mount: Mount, subpath: str) -> 
         mount["source"] = f"{mount['source']}/{subpath}"
     else:
         mount["subpath"] = subpath
-        reading.note(path, "a subpath requires Docker Engine 26 or newer on the node")
+        reading.note(path, "a subpath requires Docker Engine 26 or newer on the node", Weight.QUIET)
 
 
 def _mount_for_source(
@@ -400,8 +398,18 @@ def _secret_or_config_mount(
     mode = inner.raw("mode")
     if mode is not None:  # YAML parses 0440 as an octal integer
         mount["mode"] = f"{mode:04o}" if type(mode) is int and mode >= 0 else inner.text("mode")
+        is_inline = (str(mount["type"]), source) in reading.inline_values
+        if is_inline and any(digit in "2367" for digit in str(mount["mode"])[-3:]):
+            sentence = "is read-only despite its mode; if the task changes it, let it make a copy"
+            reading.note(path, sentence)
     elif not _is_process(service):  # other accounts may share a process's group
         bits = reading.stored_modes.get((str(mount["type"]), source), READ_ALL)
+        if kind == "configs" and not bits & stat.S_IROTH:
+            sentence = (
+                "is readable by all users of the container, unlike its file; set mode and uid to "
+                "limit that"
+            )
+            reading.note(path, sentence)
         bits |= stat.S_IRUSR if kind == "secrets" else READ_ALL
         mount["mode"] = f"{bits:04o}"
         if not bits & stat.S_IROTH and "uid" not in mount and not service.has("user"):
@@ -430,9 +438,7 @@ def _node_path(reading: Reading, path: str, source: str) -> str | None:
             "cube run FILE looks there; or write an absolute path, which is a node's",
         )
         return None
-    found = posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))
-    reading.note(path, f"each node looks for {shown(found, 120)} on its own disk")
-    return found
+    return posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))
 
 
 def read_devices(section: ComposeSection, group: GroupDraft) -> None:

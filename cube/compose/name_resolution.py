@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
-from cube.compose.notes import Weight
-from cube.compose.section import ComposeSection, GroupDraft, Reading
+from cube.compose.section import ComposeSection, GroupDraft
 from cube.model.network.templates import PLACEHOLDER
-from cube.model.parsing.tree_reader import join
 
 
 def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
@@ -22,7 +18,7 @@ def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
     ]:
         group.put("links", links, section.at("external_links"))
     if external:
-        message = "only services that Cube runs on a network of this service are found"
+        message = "finds only services that Cube runs on a network of this service; run them with Cube too"
         section.reading.note(section.at("external_links"), message)
 
 
@@ -42,23 +38,3 @@ def read_templates(section: ComposeSection, group: GroupDraft) -> None:
     elif is_in_env:
         message = "Swarm's placeholders are left as they are; to expand them, add deploy: {}"
         section.reading.note(section.at("environment"), message)
-
-
-def note_fixed_addresses(reading: Reading, services: dict[str, tuple[str, object]]) -> None:
-    """Warn about each fixed address that another service names."""
-    for name, (path, tree) in services.items():
-        networks = tree.get("networks") if isinstance(tree, dict) else None
-        for network, options in networks.items() if isinstance(networks, dict) else ():
-            address = options.get("ipv4_address") if isinstance(options, dict) else None
-            if not isinstance(address, str) or not address:
-                continue
-            pattern = re.compile(rf"(?<![0-9.]){re.escape(address)}(?![0-9])")
-            groups = reading.job.get("groups")
-            for user, group in groups.items() if isinstance(groups, dict) else ():
-                if user != name and pattern.search(str(group)):
-                    reading.note(
-                        join(join(join(path, "networks"), network), "ipv4_address"),
-                        f"{user} names {address}, but no task gets this address; write {name} instead",
-                        Weight.DANGER,
-                    )
-                    break

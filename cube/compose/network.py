@@ -11,6 +11,7 @@ import re
 
 import msgspec
 
+from cube.compose.notes import Weight
 from cube.compose.section import (
     ITEMS_MAX,
     ComposeSection,
@@ -34,6 +35,17 @@ _SHORT = re.compile(
 )
 _ACCEPTED = 'write "8080", "80:8080" or "5000-5002:5000-5002/udp"'
 _ANY_ADDRESS = ("", "0.0.0.0", "[::]", "::")
+_EXTERNAL_NETWORKS = (
+    "only Cube's jobs are on {}; run the other containers with Cube too, or join Docker's network "
+    "with network_mode"
+)
+# Options of Docker's bridge driver that limit access, or that a host's firewall rules depend on.
+_BRIDGE_OPTIONS = {
+    "host_binding_ipv4": "write the address in each entry of ports",
+    "enable_icc": "put services that must not reach each other on separate networks",
+    "enable_ip_masquerade": "write internal: true to keep tasks off the internet",
+    "name": "check any firewall rules that name this interface",
+}
 _BUILTIN_NETWORKS = ("none", "host", "bridge")  # built into every Docker engine
 
 
@@ -164,7 +176,9 @@ def _choose_hosts(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
                 host = span.stop if host in span else host
             host = min(host, port.host + port.choices - 1)
             used.append((port.protocol, range(host, host + 1)))
-            section.reading.note(port.path, f"of this range, Cube uses port {host} for all tasks")
+            section.reading.note(
+                port.path, f"of this range, Cube uses port {host} for all tasks", Weight.NOTE
+            )
         chosen.append(msgspec.structs.replace(port, host=host))
     return chosen
 
@@ -292,6 +306,7 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
         inner = ComposeSection(root.reading, path, "network", tree)
         given, is_external = inner.name()
         if not is_external:
+            _note_network_options(inner)
             networks[name] = ComposeNetwork(
                 given or (project if name == "default" else f"{project}_{name}"),
                 is_internal=bool(inner.flag("internal")),
@@ -304,11 +319,22 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
         networks[name] = ComposeNetwork(_translate_default_network(word))
         root.reading.note(
             path,
-            f"services of other jobs on {shown(word)} are found by name, or as SERVICE.JOB if "
-            f"several jobs have the name; for a network that the "
-            f"node's engine has, write network_mode: {word[:80]}",
+            _EXTERNAL_NETWORKS.format(shown(word)),
+            topic=_EXTERNAL_NETWORKS,
+            subject=shown(word),
         )
     return networks
+
+
+def _note_network_options(network: ComposeSection) -> None:
+    if str(network.raw("enable_ipv4")).lower() == "false":
+        sentence = "tasks have only IPv4 addresses; let the services listen on them"
+        network.reading.note(network.at("enable_ipv4"), sentence)
+    options = network.raw("driver_opts")
+    for key, value in options.items() if isinstance(options, dict) else ():
+        advice = _BRIDGE_OPTIONS.get(key.removeprefix("com.docker.network.bridge."))
+        if advice and str(value).lower() not in ("true", "1", "0.0.0.0"):
+            network.reading.note(network.at("driver_opts"), f"{key} is not set; {advice}")
 
 
 def _translate_default_network(word: str) -> str:
@@ -346,7 +372,10 @@ def read_networks(
         elif mode not in ("bridge", "default"):
             group.put("docker.network_mode", mode, section.at("network_mode"))
             if mode not in _BUILTIN_NETWORKS:
-                message = "services do not find each other by name on a network of the engine"
+                message = (
+                    "services do not find each other by name on a network of the engine; use "
+                    "networks if they must"
+                )
                 section.reading.note(section.at("network_mode"), message)
     names: list[str] = []
     value = section.raw("networks")
@@ -448,7 +477,9 @@ def _read_links(section: ComposeSection, group: GroupDraft, groups: dict[str, st
             continue
         rest.append(Name(groups[other], alias, at))
         if ALIAS.fullmatch(alias):
-            section.reading.note(at, f"{alias} becomes an alias, which other services also resolve")
+            section.reading.note(
+                at, f"{alias} becomes an alias, which other services also resolve", Weight.NOTE
+            )
     return rest
 
 
@@ -480,7 +511,9 @@ def _put_network_aliases(reading: Reading, names: list[Name]) -> list[Name]:
         elif len(earlier) < ALIASES_MAX:
             group.put("network_aliases", [*earlier, scoped], entry.path)
         else:
-            reading.note(entry.path, f"{entry.text} applies to all networks of the service")
+            reading.note(
+                entry.path, f"{entry.text} applies to all networks of the service", Weight.NOTE
+            )
             rest.append(entry)
     return rest
 
@@ -505,7 +538,10 @@ def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> No
             message = f"{shown(entry.text)} is not a name that others find: {ALIAS_ACCEPTED}"
             reading.note(entry.path, message)
         elif (owner := owners.setdefault(folded, entry.group)) != entry.group:
-            reading.note(entry.path, f"{entry.text} leads to {owner} already, and to it alone")
+            reading.note(
+                entry.path,
+                f"{entry.text} leads to {owner} already, and to it alone; choose another name",
+            )
         else:
             group_aliases[folded] = entry.text
     for name, found in aliases.items():

@@ -5,20 +5,19 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Sequence
 from functools import reduce
-from itertools import accumulate
 
 import msgspec
 
 from cube.compose import deploy
 from cube.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.compose.builds import order_builds
+from cube.compose.differences import note_differences
 from cube.compose.discovery import note_discovery
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
 from cube.compose.mounts import collect_local_paths, sources_by_user
-from cube.compose.name_resolution import note_fixed_addresses
 from cube.compose.network import Name, put_names, read_top_networks
-from cube.compose.notes import Weight, summarize_notes
+from cube.compose.notes import Note, Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.routes.sites import add_sites
@@ -40,6 +39,7 @@ from cube.model.storage.stored_values import StoredKind
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
 MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount
 PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
+FILE_VARIABLE = "COMPOSE_FILE"
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _DOTENV_NAME = re.compile(r"[.]env([.][^/]*)?$")  # .env, .env.production or app.env
@@ -49,13 +49,11 @@ _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
 class Composed(msgspec.Struct, frozen=True):
     """The job converted from a compose file, with notes on what was not converted.
 
-    Each note has the form `path: sentence`, and `warnings` is the summary shown to users.
     `to_store` is the sorted list of values to store before the job is submitted.
     """
 
     spec: JobSpec
-    notes: tuple[str, ...]
-    warnings: tuple[str, ...] = ()
+    differences: tuple[Note, ...]
     to_store: tuple[ValueToStore, ...] = ()
     builds: tuple[Build, ...] = ()  # sorted in dependency order
     # maps each volume name to its legacy name; see keep_volume_names()
@@ -66,6 +64,21 @@ class Composed(msgspec.Struct, frozen=True):
     project: str = ""  # the name that Docker Compose has for it
     # maps each variable that the files use, but that has no value, to the consequence
     assumed: dict[str, str] = {}
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Return each difference on its own, as `path: sentence`."""
+        return tuple(f"{note.path}: {note.sentence}" for note in self.differences)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return a line for each kind of difference about which the user has something to do."""
+        return summarize_notes(self.differences)
+
+    @property
+    def remarks(self) -> tuple[str, ...]:
+        """Return a line for each other kind that the user may notice, and for each site."""
+        return (*summarize_notes(self.differences, [Weight.NOTE]), *self.conversions)
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -113,8 +126,13 @@ def parse_project(
         variables = {**inputs.variables, PROJECT_VARIABLE: compose_name(name)}
         if any(PROJECT_VARIABLE.encode() in data for data in _texts(files, inputs)):
             reading, tree = _assemble(files, msgspec.structs.replace(inputs, variables=variables))
-    for path, sentence in unset:
-        reading.note(path, sentence)
+    for path, variable in unset:
+        reading.note_unset(path, variable)
+    if (
+        len(files) == 1
+        and len(re.split("[:;]", (inputs.variables or {}).get(FILE_VARIABLE, ""))) > 1
+    ):
+        reading.note(FILE_VARIABLE, "is ignored; name each of its files with -f")
     project = _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
     if reading.wanted or reading.paths_to_inspect:
         missing = tuple(reading.wanted)
@@ -133,14 +151,13 @@ def parse_project(
         for name, group in written.groups.items()
         if group.ingress != spec.groups[name].ingress
     }
-    notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
+    note_differences(reading, spec, tree.get("networks"))
     to_store = tuple(
         _classified(reading, reading.to_store[ref]) for ref in sorted(reading.to_store)
     )
     return Composed(
         spec,
-        notes,
-        summarize_notes(reading.notes),
+        tuple(reading.notes),
         to_store,
         builds,
         reading.former_volumes,
@@ -191,7 +208,7 @@ def _texts(files: tuple[ComposeFile, ...], inputs: ProjectInputs) -> list[bytes]
 def _with_dotenv(
     inputs: ProjectInputs, assumed: dict[str, str]
 ) -> tuple[ProjectInputs, list[tuple[str, str]]]:
-    """Return the inputs with the variables from `.env`, and notes on its unset variables.
+    """Return the inputs with the variables from `.env`, and the place and name of each unset one.
 
     The environment takes precedence over the file.
     """
@@ -266,7 +283,6 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
                 reading.without_restart.add(groups[name])
             add_pre_start_groups(GroupDraft(reading, groups[name]), path, inner, groups.values())
     put_names(reading, names, groups)
-    note_fixed_addresses(reading, {name: services[name] for name in active_services})
     if type_ == "service":
         _apply_modes(reading)
     _mark_one_shots(reading, known)
@@ -274,7 +290,6 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     _read_job_options(reading, root, chosen_name)
     if type_ != "system":  # a system job has a task on every node, each with its own volumes
         _share_volumes(reading)
-        _note_overlapping_directories(reading)
     for stored_kind in StoredKind:
         read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
     note_discovery(reading)
@@ -417,7 +432,8 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
                 "give it another name",
             )
         elif group != name:
-            reading.note(path, f"is called {group} in Cube", Weight.QUIET)
+            topic = "in Cube, some services have other names: {}"
+            reading.note(path, f"is called {group} in Cube", Weight.QUIET, topic, group)
         owners.setdefault(group, name)
         groups[name] = group
     return groups
@@ -457,7 +473,8 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
             problem = "Cube does not back up, move or copy a volume with driver_opts"
             reading.errors.add(f"{path}.x-cube", problem, "leave it out")
         elif x_cube:
-            reading.note(f"{path}.x-cube", "has no effect: no active service mounts the volume")
+            sentence = "has no effect: no active service mounts the volume"
+            reading.note(f"{path}.x-cube", sentence, Weight.NOTE)
 
 
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
@@ -521,32 +538,6 @@ def _share_volumes(reading: Reading) -> None:
                 for mount in (*mounted[source], *mounts):
                     mount["shared"] = True
             mounted.setdefault(source, []).extend(mounts)
-
-
-def _note_overlapping_directories(reading: Reading) -> None:
-    """Warn about services that need the same directory of a node, but may run on different nodes."""
-    binds = [
-        (group, mount)
-        for group, mounts in reading.mounts()
-        for mount in mounts
-        if mount.get("type") == "bind" and mount.get("source") != "/"
-    ]
-    users: dict[str, list[tuple[dict[str, object], dict[str, object]]]] = {}
-    for group, mount in binds:
-        users.setdefault(str(mount.get("source")), []).append((group, mount))
-    for source, ((group, mount), *_) in users.items():
-        for directory in accumulate(source.split("/"), "{}/{}".format):  # it and its parents
-            if any(
-                other_group is not group
-                and (mount.get("create") or other.get("create"))
-                and not (directory == source and mount.get("shared") and other.get("shared"))
-                for other_group, other in users.get(directory, ())
-            ):
-                reading.note(
-                    "services",
-                    f"those that mount {shown(directory, 120)} or a part of it see the same files "
-                    "only on the same node, which deploy.placement.constraints can name",
-                )
 
 
 def _merge_x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) -> None:

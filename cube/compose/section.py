@@ -23,7 +23,7 @@ from cube.model.storage.stored_values import StoredRef
 
 ITEMS_MAX = 512  # maximum number of items in any list in a compose file
 TEXT_CHARS_MAX = 64 * 1024
-NOTES_MAX = 200  # maximum number of notes per compose file
+NOTES_MAX = 200  # maximum number of notes of each weight
 
 _WHOLE = re.compile(r"[-+]?[0-9]+(?:_[0-9]+)*")
 _DURATION_PART = re.compile(rf"{units.NUMBER}(ns|us|µs|ms|s|m|h|d|w)")
@@ -94,6 +94,8 @@ class Reading:
         self.without_restart: set[str] = set()
         # maps the kind and key of each secret or config with a `file` to that file's permission bits
         self.stored_modes: dict[tuple[str, str], int] = {}
+        # the kind and key of each secret or config with `content` or `environment`
+        self.inline_values: set[tuple[str, str]] = set()
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
         self.dependencies: dict[str, set[str]] = {}  # by service name
@@ -103,10 +105,28 @@ class Reading:
         """Return the job's name."""
         return str(self.job["name"])
 
-    def note(self, path: str, sentence: str, weight: Weight = Weight.WARNING) -> None:
-        note = Note(self.errors.at(path), sentence, weight)
-        if len(self.notes) < NOTES_MAX and note not in self.notes:
+    def note(
+        self,
+        path: str,
+        sentence: str,
+        weight: Weight = Weight.WARNING,
+        topic: str = "",
+        subject: str = "",
+    ) -> None:
+        note = Note(self.errors.at(path), sentence, weight, topic, subject)
+        peers = [other for other in self.notes if other.weight is weight]
+        if len(peers) < NOTES_MAX and note not in peers:
             self.notes.append(note)
+
+    def note_unset(self, path: str, name: str) -> None:
+        """Warn that `path` refers to a variable that is not set."""
+        advice = "in .env, or write $$ for a literal $"
+        self.note(
+            path,
+            f"{name} is not set, and is taken as empty; set it {advice}",
+            topic=f"the variables {{}} are not set, and are taken as empty; set them {advice}",
+            subject=name,
+        )
 
     def put(self, path: tuple[str, ...], value: object, origin: str) -> None:
         """Set a value in the job, and record that it came from `origin` in the compose file."""

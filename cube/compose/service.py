@@ -11,6 +11,7 @@ from cube.compose import deploy, hooks, mounts, network
 from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
 from cube.compose.name_resolution import read_resolver, read_templates
+from cube.compose.notes import Weight
 from cube.compose.section import (
     ComposeSection,
     GroupDraft,
@@ -136,7 +137,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             reading.errors,
             earlier=env,
             is_raw=is_raw,
-            note=reading.note,
+            note=reading.note_unset,
             assumed=reading.assumed,
         )
         for name, value in found.items():
@@ -224,6 +225,9 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     policy = section.text("pull_policy")
     if policy in _PULL or (policy is not None and policy.startswith("every_")):
         group.put("docker.pull", _PULL.get(policy, "always"), section.at("pull_policy"))
+        if policy in ("daily", "weekly") or policy not in _PULL:
+            sentence = "is treated as always, because images are not pulled again by age"
+            section.reading.note(section.at("pull_policy"), sentence, Weight.NOTE)
     elif policy is not None:
         accepted = f"accepted: {', '.join(_PULL)}"
         section.error("pull_policy", f"{shown(policy)} is not accepted", accepted)
@@ -274,7 +278,7 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
             section.reading.dotenvs.add(data)
             # As in Docker Compose, a label file sees other labels, but not the environment.
             found = read_dotenv(
-                file, data, labels, section.reading.errors, note=section.reading.note
+                file, data, labels, section.reading.errors, note=section.reading.note_unset
             )
             labels |= {name: value for name, value in found.items() if value is not None}
     for name, value in (section.pairs("labels") or {}).items():

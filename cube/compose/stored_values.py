@@ -37,6 +37,8 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
         file = tree.get("file") if isinstance(tree, dict) else None
         if (mode := root.reading.inputs.file_modes.get(str(file))) is not None:
             root.reading.stored_modes[kind.value, name] = mode
+        if sources and sources[0] != "file":
+            root.reading.inline_values.add((kind.value, name))
         names[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
         if is_external:
             root.reading.external_values.add(StoredRef(kind, names[name]))

@@ -69,12 +69,14 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
             mount["options"] = word
         elif word not in _BIND | _BIND_DEFAULTS:
             reading.note(
-                at, f"the option {shown(word.partition('=')[0])} is not set on a bind mount"
+                at,
+                f"the option {shown(word.partition('=')[0])} is not set on a bind mount; set "
+                "it where the node mounts that directory",
             )
     reading.note(
         at,
         "becomes a bind mount, so an empty directory is not filled with the image's files, and "
-        "Cube does not back up a directory of a node",
+        "Cube does not back up a directory of a node; remove driver_opts if you need either",
     )
     return mount
 
@@ -83,11 +85,16 @@ def _tmpfs(reading: Reading, at: str, options: str, users: int) -> dict[str, obj
     if users > 1:
         sentence = (
             "services cannot share a tmpfs, so this is an ordinary volume: it is on disk, keeps its "
-            "files and has none of the options"
+            "files and has none of the options; give each service its own tmpfs if it can do "
+            "without the others' files"
         )
         reading.note(at, sentence, Weight.DANGER)
         return None
-    reading.note(at, "becomes a tmpfs of each task, which starts without the image's files")
+    reading.note(
+        at,
+        "becomes a tmpfs of each task, with nosuid and nodev, which starts without the image's files",
+        Weight.NOTE,
+    )
     return read_tmpfs_options(reading, at, f"exec,{options}")  # a volume is not noexec
 
 

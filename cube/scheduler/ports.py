@@ -14,12 +14,14 @@ from collections.abc import Iterable
 import immutables
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
+from cube.model.diagnostics.warnings import PATHS_MAX
 from cube.model.exposure import openings
 from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import is_loopback
 from cube.model.task import Task
+from cube.model.units import listed
 
 # maximum port warnings per job; further warnings appear once some of these are fixed
 WARNINGS_MAX = 100
@@ -54,17 +56,19 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     }
     is_reachable = not all(map(is_loopback, hosts))
     messages: list[str] = []
-    for group_name, group in sorted(spec.groups.items()):
-        if hosts and group.internal and len(messages) < WARNINGS_MAX:
-            messages.append(
-                f"groups.{group_name}.internal: tasks on nodes without the network between tasks "
-                "can still reach the internet; to shut them off, set network_mode to none"
-            )
-        if is_reachable and _has_only_site(group) and len(messages) < WARNINGS_MAX:
-            messages.append(
-                f"groups.{group_name}.ingress: on nodes without the network between tasks, the "
-                "site's port is also open on a free port of the host, without HTTPS"
-            )
+    groups = sorted(spec.groups.items())
+    if hosts and (paths := [f"groups.{name}.internal" for name, one in groups if one.internal]):
+        messages.append(
+            f"{listed(paths, PATHS_MAX)}: tasks on nodes without the network between tasks "
+            "can still reach the internet; to shut them off, set network_mode to none"
+        )
+    paths = [f"groups.{name}.ingress" for name, one in groups if _has_only_site(one)]
+    if is_reachable and paths:
+        messages.append(
+            f"{listed(paths, PATHS_MAX)}: on nodes without the network between tasks, the "
+            "site's port is also open on a free port of the host, without HTTPS"
+        )
+    for group_name, group in groups:
         for name, port in sorted(group.ports.items()):
             if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:
                 continue

@@ -218,7 +218,7 @@ class Stacks:
         if not code:
             return []
         _, why = self._cube(file, "why", job)
-        lines = [line for line in output.splitlines() if not line.startswith("warning:")]
+        lines = [line for line in output.splitlines() if not line.startswith(("warning:", "note:"))]
         return [f"cube {args[0]}: exit {code}", *lines[-12:], *why.splitlines()[:12]]
 
     def _containers(self, project: Project) -> list[Container]:

@@ -35,7 +35,7 @@ def read_compose(
 ) -> Composed:
     """Convert compose files to a job, merging each file over the previous ones.
 
-    Warnings about unsupported features go to stderr, abbreviated unless `show_all_notes` is True.
+    Warnings and notes go to stderr, abbreviated unless `show_all_notes` is True.
     Paths in all files are relative to the first file's directory. With `client`, the job is adapted
     to the application that owns it. Raise CommandError if the files are invalid.
     """
@@ -77,10 +77,9 @@ def read_compose(
             )
             parsed = _parse(composed, surroundings, client)
             if isinstance(parsed, Composed):
-                for sentence in parsed.notes if show_all_notes else parsed.warnings:
-                    note(f"warning: {sentence}")
-                for sentence in parsed.conversions:
-                    note(f"note: {sentence}")
+                _print_notes(parsed, is_complete=show_all_notes)
+                if len(named) == 1 and (override := override_of(first)):
+                    note(f"note: {override} is not read; to merge it, name both files with -f")
                 return parsed
             for path in parsed.paths:
                 files[path], modes[path] = _read(gate, directory, path)
@@ -93,6 +92,20 @@ def read_compose(
         over = f", and over it {others}," if others else ""
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def _print_notes(composed: Composed, *, is_complete: bool) -> None:
+    from cube.compose.notes import Weight, summarize_notes
+
+    warnings, remarks = composed.warnings, composed.remarks
+    if is_complete:
+        warnings = summarize_notes(composed.differences, is_complete=True)
+        minor = summarize_notes(composed.differences, (Weight.NOTE, Weight.QUIET), is_complete=True)
+        remarks = (*minor, *composed.conversions)
+    for line in remarks:
+        note(f"note: {line}")
+    for line in warnings:
+        note(f"warning: {line}")
 
 
 def _parse(
@@ -244,3 +257,10 @@ def advice_translator(job: JobView) -> Callable[[str], str]:
     from cube.compose.terms import translator
 
     return translator({name: spec_of(job, name).get("aliases", ()) for name in job.groups})
+
+
+def override_of(file: str) -> str:
+    """Return the override file that lies next to a compose file, or "" if there is none."""
+    stem, _, suffix = file.rpartition(".")
+    names = (f"{stem}.override.{candidate}" for candidate in (suffix, "yaml", "yml"))
+    return next((name for name in names if stem and os.path.isfile(name)), "")

@@ -158,16 +158,12 @@ def default_compose_command(verb: str) -> str:
 
     The files are located in the same way as in Docker Compose. Return "" if there are none.
     """
+    from cube.cli.files.compose import override_of
+
     for name in _COMPOSE_NAMES:
         if Path(name).is_file():
-            stem, _, suffix = name.rpartition(".")
-            override_names = [
-                f"{stem}.override.{candidate}" for candidate in (suffix, "yaml", "yml")
-            ]
-            found = next(
-                (candidate for candidate in override_names if Path(candidate).is_file()), None
-            )
-            return f"cube {verb} {name}" if found is None else f"cube {verb} -f {name} -f {found}"
+            found = override_of(name)
+            return f"cube {verb} -f {name} -f {found}" if found else f"cube {verb} {name}"
     return ""
 
 
@@ -240,7 +236,7 @@ def check_local_processes(job: ReadJob) -> None:
         )
 
 
-def read_spec(files: JobFiles) -> JobSpec:
+def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
     """Parse the files into a job spec, or raise CommandError.
 
     Report on stderr any ignored keys and any secrets or configs that would have to be stored.
@@ -254,7 +250,7 @@ def read_spec(files: JobFiles) -> JobSpec:
         from cube.cli.files.compose import read_compose
         from cube.cli.files.stored_values import print_store_commands
 
-        composed = read_compose(found, files.profiles, files.project, show_all_notes=True)
+        composed = read_compose(found, files.profiles, files.project, show_all_notes=show_all_notes)
         for name, former in composed.former_volumes.items():
             note(
                 f"note: Cube 0.2.0 called volume {name} {former}; cube run keeps that name if it exists"

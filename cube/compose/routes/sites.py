@@ -201,6 +201,8 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         parts = [f"Cube serves {urls} from {port_name(route.port, route.is_tls)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):
             parts.append("a name that is not public gets a certificate from the cluster")
+        if any(choice.match.site.path for choice in found):
+            parts.append("a path matches only whole segments")
         parts += [route.remark, "x-cube: {ingress: []} turns this off"]
         reading.conversions.append(
             f"{reading.errors.at(route.path)}: {'; '.join(filter(None, parts))}"

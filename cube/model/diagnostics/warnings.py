@@ -19,6 +19,7 @@ from cube.model.units import listed
 _TOP_LEVEL_DOMAINS = frozenset(
     {"ai", "app", "cloud", "co", "com", "dev", "edu", "gov", "info", "io", "me", "net", "org", "sh"}
 )
+PATHS_MAX = 3  # maximum number of settings that one warning lists
 _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
         "update.order",
@@ -36,18 +37,19 @@ def warnings(spec: JobSpec) -> list[str]:
     """
     messages = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
     messages += _unused_volume_options(spec)
+    paths: dict[str, list[str]] = {}  # by message, so that equal warnings share a line
     for name, group in spec.groups.items():
         base = f"groups.{name}"
-        messages += [
-            f"{base}.{path}: {message}" for path, applies, message in _GROUP if applies(group)
-        ]
+        found = [(path, message) for path, applies, message in _GROUP if applies(group)]
         if spec.is_everywhere(group) and group.update.order is UpdateOrder.START_FIRST:
-            messages.append(
-                f"{base}.update.order: updates stop the old task first: a node has one task of it"
+            found.append(
+                ("update.order", "updates stop the old task first: a node has one task of it")
             )
         messages += _autoscale_target(base, group)
         if group.driver is DriverName.DOCKER:
-            messages += _secrets_in_env(base, group) + _loopback_name_servers(base, group)
+            found += _secrets_in_env(group) + _loopback_name_servers(group)
+        for path, message in found:
+            paths.setdefault(message, []).append(f"{base}.{path}")
         if group.driver is DriverName.PROCESS:
             for port_name, port in group.ports.items():
                 if port.target not in (0, port.host):
@@ -57,7 +59,7 @@ def warnings(spec: JobSpec) -> list[str]:
                         f"{path}: a process listens on {listens}; {port.target} is its port at the "
                         "group's own address"
                     )
-    return messages
+    return messages + [f"{listed(at, PATHS_MAX)}: {message}" for message, at in paths.items()]
 
 
 def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
@@ -91,14 +93,17 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
     ]
 
 
-def _loopback_name_servers(base: str, group: GroupSpec) -> list[str]:
+def _loopback_name_servers(group: GroupSpec) -> list[tuple[str, str]]:
     """Warn about loopback name servers, which Docker would look for in the container."""
     servers = () if group.docker.network_mode else filter(is_loopback, group.docker.dns)
     return [
-        f"{base}.docker.dns: {server} means the node, not the container, and is skipped unless the "
-        "node allows host_network and the job is in no application"
-        if is_node_loopback(server)
-        else f"{base}.docker.dns: {server} is skipped; write the address of another name server"
+        (
+            "docker.dns",
+            f"{server} means the node, not the container, and is skipped unless the "
+            "node allows host_network and the job is in no application"
+            if is_node_loopback(server)
+            else f"{server} is skipped; write the address of another name server",
+        )
         for server in servers
     ]
 
@@ -152,13 +157,13 @@ def _on_one_node(spec: JobSpec) -> list[str]:
     return messages
 
 
-def _secrets_in_env(base: str, group: GroupSpec) -> list[str]:
-    messages = []
-    for variable, value in group.env.items():
-        if isinstance(value, SecretRef):
-            messages.append(
-                f"{join(f'{base}.env', variable)}: Docker keeps a container's environment on its disk, "
-                "and shows it in docker inspect: mount the secret instead, where the program can read "
-                "a file"
-            )
-    return messages
+def _secrets_in_env(group: GroupSpec) -> list[tuple[str, str]]:
+    message = (
+        "Docker keeps a container's environment on its disk, and shows it in docker inspect: mount "
+        "the secret instead, where the program can read a file"
+    )
+    return [
+        (join("env", variable), message)
+        for variable, value in group.env.items()
+        if isinstance(value, SecretRef)
+    ]

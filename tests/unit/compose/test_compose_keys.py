@@ -305,6 +305,8 @@ def test_unsupported_key_is_accepted_silently_if_its_value_has_no_effect() -> No
                 () if entry.support is Support.HONOURED else (None, False, "")
             )
             for value in (*nothing, *entry.neutral):
+                if key == "enable_ipv4" and value is False:
+                    continue  # the only key whose default is true
                 file, path = file_with(section, key, value)
                 notes = composed(file, SURROUNDINGS).notes
                 assert not [note for note in notes if note.startswith(f"{path}: ")], (path, value)

@@ -158,7 +158,7 @@ def test_warnings_are_grouped_by_kind_and_sorted_by_importance() -> None:
     ]
     assert summarize_notes(notes) == (
         "volumes.data: is empty",
-        "build (2 services): builds nothing",
+        'build (web, "a.b"): builds nothing',
         "more.yaml: services.db.ports[0]: is taken",
     )
     many = [Note(f"services.web.{number}", str(number)) for number in range(30)]

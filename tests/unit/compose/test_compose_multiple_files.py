@@ -211,7 +211,7 @@ def test_included_services_are_added_with_paths_relative_to_their_own_project() 
     assert groups["cache"].mounts[0].source == "shop.deep_x"
     assert groups["web"].depends_on == ("db", "cache")
     assert found.spec.name == "shop"
-    assert "db/compose.yaml: name: of a file that is included says nothing" in found.notes
+    assert "db/compose.yaml: name: has no effect in an included file" in "\n".join(found.notes)
 
 
 def test_long_form_include_supports_project_directory_and_env_files() -> None:

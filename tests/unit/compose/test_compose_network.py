@@ -111,7 +111,8 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     assert found["web"].ports == {"80": PortSpec(80, 8080)}
     assert (found["web"].docker.network_mode, found["web"].aliases) == ("lan", ())
     assert notes == (
-        "services.web.network_mode: services do not find each other by name on a network of the engine",
+        "services.web.network_mode: services do not find each other by name on a network of "
+        "the engine; use networks if they must",
     )
 
 
@@ -192,8 +193,8 @@ def test_external_network_always_produces_a_warning() -> None:
     top = {"default": {"external": True, "name": "shared-net"}}
     _, notes = groups({"web": {}, "db": {}}, networks=top)
     (note,) = notes
-    assert note.startswith('networks.default: services of other jobs on "shared-net" are found by')
-    assert note.endswith("network_mode: shared-net")
+    assert note.startswith('networks.default: only Cube\'s jobs are on "shared-net"')
+    assert note.endswith("network_mode")
 
 
 def test_external_network_named_host_selects_host_networking() -> None:

@@ -96,7 +96,8 @@ def test_interpolation_stops_early_when_one_value_exceeds_the_size_limit(text: s
 def test_unset_variable_is_reported_once_however_often_it_is_used() -> None:
     tree = {"services": {"web": {"image": "x$NOPE", "user": "u$NOPE", "mem_limit": "64m"}}}
     assert composed(tree).notes == (
-        "services.web.image and 1 more: NOPE is not set, and is taken as empty",
+        "services.web.image and 1 more: NOPE is not set, and is taken as empty; set it in "
+        ".env, or write $$ for a literal $",
     )
 
 

@@ -46,7 +46,7 @@ def test_default_job_settings_produce_no_warnings(name: str) -> None:
         ),
         (
             GROUP + 'env = { A = { secret = "a" }, "b.c" = { secret = "b" }, D = "d" }',
-            ["groups.g.env.A", 'groups.g.env."b.c"'],
+            ['groups.g.env.A, groups.g.env."b.c"'],
         ),
         (
             GROUP.replace('image = "i"', 'driver = "process"\ncommand = ["x"]')

@@ -301,7 +301,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         composed = _composed(kind, data, project)
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
-        spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
+        spec, notes = composed.spec, (*composed.warnings, *left_out, *composed.remarks)
         project, assumed = composed.project, composed.assumed
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()

@@ -47,7 +47,7 @@ function Plan({ plan, isBusy, onDeploy }) {
   const changes = changesOf(plan);
   const troubles = [...plan.explanations.map((one) => `${one.group}: ${one.summary}`), plan.fails && `the rollout would fail: ${plan.fails}`, plan.cut];
   return html`<${Panel} title="Plan" id="plan" note=${titleOf(plan)}><div class="form">
-    <${Notes} title="Warnings" lines=${plan.warnings.filter((line) => !losses.includes(line))} />
+    <${Notes} title="Warnings and notes" lines=${plan.warnings.filter((line) => !losses.includes(line))} />
     ${changes.length > 0 && html`<ul class="diff">${changes.map((one) => html`<${Change} one=${one} />`)}</ul>`}
     <${Groups} groups=${plan.groups} />
     <${Notes} title="Other jobs that change" lines=${plan.others.map((one) => one.job)} />

@@ -332,7 +332,8 @@ def job_convert(
     project: str | None,
 ) -> None:
     """Convert compose files or a JSON job to a job file. Works without an agent."""
-    spec = read_spec(resolve_job_files(words, filenames, format_, profiles, "job convert", project))
+    files = resolve_job_files(words, filenames, format_, profiles, "job convert", project)
+    spec = read_spec(files, show_all_notes=True)
     if settings.output == "json":
         from cube.jobfile.render import render
 

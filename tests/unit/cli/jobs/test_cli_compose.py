@@ -255,6 +255,17 @@ def test_yaml_library_is_imported_only_when_a_compose_file_is_read(tmp_path: Pat
         assert json.loads(done.stdout.splitlines()[-1])[1] is expected, arguments
 
 
+def test_paths_that_become_volumes_and_an_unread_override_are_notes(tmp_path: Path) -> None:
+    file = project(tmp_path, "services: {web: {image: a, volumes: [./a:/a, ./b:/b]}}")
+    file.with_suffix(".override.yaml").write_text("services: {}")
+    for verb in ("validate", "convert"):
+        done = cube_alone("job", verb, str(file), cwd=tmp_path)
+        volumes, override = (line for line in done.err.splitlines() if line.startswith("note: "))
+        assert '"a", "b"' in volumes
+        assert "override.yaml is not read" in override
+        assert "warning" not in done.err
+
+
 async def test_run_command_prints_only_important_warnings_but_convert_prints_all(
     tmp_path: Path,
 ) -> None:
@@ -262,7 +273,7 @@ async def test_run_command_prints_only_important_warnings_but_convert_prints_all
     async with served() as api:
         run = await cube(api, "run", "--detach", file)
     converted = cube_alone("job", "convert", str(file), cwd=tmp_path)
-    for done, is_warned in ((run, False), (converted, True)):
+    for done, is_noted in ((run, False), (converted, True)):
         assert done.code == 0, done.err
         assert "warning: services.web.storage_opt: " in done.err
-        assert ("warning: services.web.develop: " in done.err) is is_warned
+        assert ("note: services.web.develop: " in done.err) is is_noted
