@@ -189,7 +189,13 @@ def of_volumes(after: HostLoss, job: Job, name: str) -> Cause | None:
     for slot in sorted(slot for slot in slots if slot < group.count):
         for volume in local_volumes(state, job, name, group, slot):
             if volume.node_id == after.lost:
-                return _of_volume(after, job, name, volume)
+                # Unchanged files stay only because of other volumes in their set.
+                others = set_or_alone(state, after.lost, volume.name).records
+                cause = min(
+                    (volume, *others),
+                    key=lambda one: state.storage.data_of(one.node_id, one.name).is_unchanged,
+                )
+                return _of_volume(after, job, name, cause)
     return None
 
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
+from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.diagnostics.forecast import Surroundings, host_paths, image_of, is_pullable
 from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.failovers import is_gone
@@ -17,6 +18,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
+    Contents,
     FailureCode,
     OperationKind,
     OperationStep,
@@ -24,7 +26,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import RecordStandbyRound, StandbyCopy
 from cube.model.task import Task
-from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, sets_on, tasks_of_set
+from cube.model.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.scheduler.failovers import failover_outlook, next_step
 from cube.scheduler.liveness import BRAKE_WINDOW_MS, NODE_GRACE_MS, is_mass_failure
 from cube.scheduler.move_targets import slots_in_use
@@ -73,6 +75,12 @@ class HostLoss(Simulation):
             while change := next_change(self.state, node_id, self.now_ms, f"{self.state.index}"):
                 if self.do(change) != Done():
                     break
+        for record in records:  # a node would report that new copies of files are unchanged
+            copies = copies_in(self.state, set_or_alone(self.state, record.node_id, record.name))
+            data = self.state.storage.data_of(record.node_id, record.name)
+            if record.name in copies and not (data.contents or data.must_exist):
+                seen = SeenVolume(data.name, data.engine_name, Contents.FILLED, is_unchanged=True)
+                self.do(ReportVolumes(record.node_id, seen=(seen,)))
         own = {(record.node_id, record.name) for record in records}
         for standby in self.state.storage.standbys:
             is_own = any((standby.source, name) in own for name in standby.names)

@@ -176,6 +176,7 @@ def after_seeing(
         contents=Contents.EMPTY if may_be_empty else max(data.contents, seen.contents),
         missing_since_ms=(since_ms or now_ms) if is_missing else 0,
         may_be_empty=may_be_empty,
+        is_unchanged=seen.is_unchanged,
     )
 
 

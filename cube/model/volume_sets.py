@@ -10,6 +10,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.security.apps import App, NameKind, owners
+from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX, Standby
 from cube.model.storage.volumes import Volume
@@ -132,6 +133,17 @@ def is_tied_to_node(state: ClusterState, volume_set: VolumeSet) -> bool:
         and (job := state.jobs.get(record.job_id)) is not None
         and record.group in job.spec.groups
     )
+
+
+def copies_in(state: ClusterState, volume_set: VolumeSet) -> set[str]:
+    """Return the set's volumes into which a project's files are copied."""
+    return {
+        name
+        for job_id, group, _ in volume_set.slots
+        if (job := state.jobs.get(job_id)) is not None and group in job.spec.groups
+        for name in copied_volumes(job.spec.groups[group])
+        if name in volume_set.names
+    }
 
 
 def _slots_of(jobs: Mapping[JobId, Job], record: Volume) -> Iterator[SlotKey]:

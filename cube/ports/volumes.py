@@ -61,6 +61,10 @@ class VolumeInspector(Protocol):
         """Return what these Docker volumes hold, omitting those that cannot be examined."""
         ...
 
+    async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
+        """Return those of the Docker volumes that certainly hold only what was copied into them."""
+        ...
+
 
 class VolumeUsage(msgspec.Struct, frozen=True):
     """The disk space and the number of files that a volume uses."""

@@ -19,6 +19,7 @@ from cube.model.next_images import STOPS_AFTER_PULL, node_with_image
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with, volumes_of
 from cube.model.task import Task
+from cube.model.unchanged_files import is_loose
 from cube.model.volume_claims import records_named, unassigned_copies
 from cube.model.volume_contents import (
     anonymous_volumes,
@@ -48,13 +49,19 @@ def local_volumes(
     # A new shared volume is created on the same node as the volumes mounted alongside it.
     linked = shared_with(job.spec, group)
     for other_name in linked:
-        if (volume := state.volume(job.volumes_id, "", 0, other_name)) is not None:
+        if (volume := _record(state, job, "", 0, other_name)) is not None:
             return (volume,)
     for other_name, other in job.spec.groups.items() if linked else ():
         is_linked = not job.spec.is_everywhere(other) and set(linked) & set(shared_by(other))
         if is_linked and (theirs := _own_volumes(state, job, other_name, other, 0)):
             return theirs[:1]
     return ()
+
+
+def _record(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
+    """Return a volume's record, unless it is missing or no longer ties its slots to its node."""
+    volume = state.volume(job.volumes_id, group, slot, name)
+    return None if volume is None or is_loose(state, volume) else volume
 
 
 def _own_volumes(
@@ -70,7 +77,7 @@ def _own_volumes(
     for group_name, group_spec in ((name, group), *followers):
         for record in records_of(group_name, slot, group_spec):
             volume = state.volume(job.volumes_id, *record) or _existing(state, job, *record)
-            if volume is not None:
+            if volume is not None and not is_loose(state, volume):
                 volumes.setdefault((volume.name, volume.node_id), volume)
         for volume in anonymous_volumes(state, job, group_name, group_spec, slot):
             volumes.setdefault((volume.name, volume.node_id), volume)
@@ -135,10 +142,9 @@ def _pinned(
     """
     if draft.job.spec.is_everywhere(request.spec):
         return [request]
-    id_ = draft.job.volumes_id
     linked = shared_with(draft.job.spec, request.spec)
-    is_placed = any(draft.state.volume(id_, "", 0, name) is not None for name in linked)
-    own = [s for s in shared_by(request.spec) if draft.state.volume(id_, "", 0, s) is None]
+    is_placed = any(_record(draft.state, draft.job, "", 0, name) is not None for name in linked)
+    own = [s for s in shared_by(request.spec) if _record(draft.state, draft.job, "", 0, s) is None]
     shared = own if is_placed else linked
     free: list[int] = []
     lost: list[int] = []

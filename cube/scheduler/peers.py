@@ -25,7 +25,8 @@ from cube.model.images.references import canonical, repository
 from cube.model.job import JobSpec, JobType, PlacementPolicy
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
-from cube.model.storage.volumes import plain_path, shared_by, written_by
+from cube.model.storage.copies import copied_volumes
+from cube.model.storage.volumes import Volume, plain_path, shared_by, written_by
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.locality import local_volumes
@@ -40,10 +41,15 @@ _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
 
 
 class _Family(msgspec.Struct, frozen=True):
-    """The groups that run one image, and those of them that mount storage of their own."""
+    """The groups that run one image, and those of them that mount storage of their own.
+
+    `seeded` has the group and name of each volume with a project's files, which are data only once
+    they have been changed.
+    """
 
     names: tuple[str, ...]
     declared: frozenset[str]
+    seeded: frozenset[tuple[str, str]]
 
 
 @once_per_object
@@ -57,24 +63,23 @@ def _families(spec: JobSpec) -> dict[str, _Family]:
     found = {}
     for names in by_image.values():
         if len(members_of(spec, names)) > 1:
-            declared = frozenset(name for name in names if _has_own_storage(spec, name, names))
-            found |= dict.fromkeys(names, _Family(tuple(names), declared))
+            own = {name: _own_storage(spec, name, names) for name in names}
+            declared = frozenset(n for n in names if own[n] - copied_volumes(spec.groups[n]))
+            seeded = frozenset((n, volume) for n in names if n not in declared for volume in own[n])
+            found |= dict.fromkeys(names, _Family(tuple(names), declared, seeded))
     return found
 
 
-def _has_own_storage(spec: JobSpec, name: str, family: Sequence[str]) -> bool:
+def _own_storage(spec: JobSpec, name: str, family: Sequence[str]) -> set[str]:
     group = spec.groups[name]
     own = set(written_by(group))
     own -= {plain_path(mount.source) for mount in group.mounts if mount.is_network}
-    # The project's files are usually settings.
-    copied = {mount.copy_to for mount in group.mounts if mount.copy_to}
-    own -= {mount.source for mount in group.mounts if plain_path(mount.target) in copied}
     if group.count > 1:
         own -= set(shared_by(group))
     for other in family if own else ():
         if other != name:
             own -= set(shared_by(spec.groups[other]))
-    return bool(own)
+    return own
 
 
 def members_of(spec: JobSpec, names: Iterable[str]) -> list[Member]:
@@ -87,9 +92,18 @@ def peers_of(state: ClusterState, job: Job, name: str) -> list[str]:
     if family is None:
         return []
     records = state.volumes.get(job.volumes_id, {}).values()
-    keeping = family.declared | {record.group for record in records if record.target}
+    keeping = family.declared | {
+        one.group
+        for one in records
+        if one.target or ((one.group, one.name) in family.seeded and _is_changed(state, one))
+    }
     names = [one for one in family.names if one in keeping]
     return names if name in names and len(members_of(job.spec, names)) > 1 else []
+
+
+def _is_changed(state: ClusterState, record: Volume) -> bool:
+    data = state.storage.data_of(record.node_id, record.name)
+    return bool(data.contents) and not data.is_unchanged
 
 
 def peer_sets(state: ClusterState, job: Job) -> list[list[str]]:

@@ -21,6 +21,7 @@ from cube.model.launch import Observation
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected
+from cube.model.storage.operations import Contents
 from cube.model.task import Task
 from cube.model.volume_contents import (
     Ending,
@@ -30,7 +31,7 @@ from cube.model.volume_contents import (
     mounted_by,
     unrecorded_volumes,
 )
-from cube.model.volume_sets import sets_on
+from cube.model.volume_sets import copies_in, sets_on
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volumes import VolumeInspector
@@ -193,7 +194,8 @@ class VolumeWatch:
         self, driver: VolumeInspector, only: Container[str] | None, endings: Sequence[Ending]
     ) -> tuple[SeenVolume, ...]:
         state = self._states.state
-        names = {name for one in sets_on(state, self._node_id) for name in one.named_volumes}
+        sets = sets_on(state, self._node_id)
+        names = {name for one in sets for name in one.named_volumes}
         records = [
             state.storage.data_of(self._node_id, name)
             for name in sorted(names | unrecorded_volumes(state, self._node_id))
@@ -201,13 +203,43 @@ class VolumeWatch:
         ]
         engine_names = [data.engine_name for data in records]
         found = await driver.volume_contents(engine_names) if records else {}
+        copied = {name for one in sets for name in copies_in(state, one)}
+        watched = [data.engine_name for data in records if data.name in copied]
+        unchanged = await driver.unchanged_volumes(watched) if watched else set()
         changed, now_ms = [], self._clock.now_ms()
         for data in (one for one in records if one.engine_name in found):
             is_left = any(may_have_emptied(state, data, one) for one in endings)
-            seen = SeenVolume(data.name, data.engine_name, found[data.engine_name], is_left)
+            name = data.engine_name
+            seen = SeenVolume(data.name, name, found[name], is_left, name in unchanged)
             if after_seeing(state, data, seen, now_ms) != data:
                 changed.append(seen)
-        return tuple(changed)
+        return (*changed, *await self._left_behind(driver))
+
+    async def _left_behind(self, driver: VolumeInspector) -> list[SeenVolume]:
+        """Examine the project's files that slots have left here, once no old task can write to them."""
+        state = self._states.state
+        copies = {
+            copy.engine_name: copy.name
+            for copy in state.storage.set_aside
+            if copy.is_unexamined and copy.node_id == self._node_id
+            if all(
+                task.released or task.created_at_ms > copy.at_ms
+                for task in state.tasks_of_node(self._node_id)
+                if copy.name in mounted_by(state, task)
+            )
+        }
+        if not copies:
+            return []
+        found, unchanged = (
+            await driver.volume_contents(copies),
+            await driver.unchanged_volumes(copies),
+        )
+        return [
+            SeenVolume(
+                copies[name], name, held, False, name in unchanged or held is Contents.ABSENT
+            )
+            for name, held in found.items()
+        ]
 
 
 def _can_reach_level(state: ClusterState) -> bool:

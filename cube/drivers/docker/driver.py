@@ -47,6 +47,7 @@ from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
 from cube.drivers.docker.stopping import ContainerStopper
 from cube.drivers.docker.storage import contents, volumes
+from cube.drivers.docker.storage.edits import EditFinder
 from cube.drivers.docker.storage.file_mounts import FileMounts
 from cube.drivers.docker.storage.files import open_files
 from cube.drivers.docker.storage.image_checks import blocks_engine
@@ -160,6 +161,7 @@ class DockerDriver:
         self._must_rescan = False
         self._wakeup = asyncio.Event()
         self._is_listening = asyncio.Event()
+        self._edits = EditFinder()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
         self._on_doubt: Callable[[], None] = lambda: None
         self._ghosts: set[Identity] = set()  # as of the last call of _expose_ghosts()
@@ -611,6 +613,9 @@ class DockerDriver:
 
     async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
         return await self._engine.call(partial(contents.contents_by_name, names=names))
+
+    async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
+        return await self._engine.call(partial(self._edits.unchanged, names=names))
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""

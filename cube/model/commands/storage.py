@@ -108,12 +108,14 @@ class SeenVolume(msgspec.Struct, frozen=True):
     """What a node found in the Docker volume that it took for the volume's current copy.
 
     `is_left_by_task` is the node's result of cube.model.volume_contents.may_have_emptied.
+    A copy that `is_unexamined` is reported in the same way.
     """
 
     name: str
     engine_name: str
     contents: Contents
     is_left_by_task: bool = False
+    is_unchanged: bool = False
 
 
 class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from cube.model.job import MOUNTS_MAX, MountSpec, MountType
+from cube.model.job import MOUNTS_MAX, GroupSpec, MountSpec, MountType
 from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
@@ -61,6 +61,12 @@ def volume_at(path: str, mounts: Iterable[MountSpec]) -> MountSpec | None:
     return next(
         (volume for volume in volumes if plain_path(volume.target) == plain_path(path)), None
     )
+
+
+def copied_volumes(group: GroupSpec) -> set[str]:
+    """Return the names of the group's volumes into which files are copied."""
+    paths = {mount.copy_to for mount in group.mounts if mount.copy_to}
+    return {volume.source for path in paths if (volume := volume_at(path, group.mounts))}
 
 
 def is_file_volume(mount: MountSpec) -> bool:

@@ -167,6 +167,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `contents`: the most that the node has seen in the Docker volume.
     - `missing_since_ms`: when the node found less than that, or 0 if the data is there.
     - `may_be_empty`: True if a task has been seen to empty the volume and carry on, like a spool.
+    - `is_unchanged`: True if it holds only a project's files (see cube.model.unchanged_files).
     """
 
     node_id: NodeId
@@ -181,6 +182,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     contents: Contents = Contents.ABSENT
     missing_since_ms: int = 0
     may_be_empty: bool = False
+    is_unchanged: bool = False
 
     @property
     def engine_name(self) -> str:
@@ -208,6 +210,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: bool = False
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
+    is_unexamined: bool = False  # see cube.model.unchanged_files
 
     @property
     def expires(self) -> bool:
@@ -219,7 +222,9 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_stray(self) -> bool:
-        """Return True for an anonymous volume that a task wrote to, but its slot never used."""
+        """Return True for a volume that a task wrote to, while its slot went on without it."""
+        if self.is_kept and self.replaced_by is OperationKind.RESTORE:
+            return True  # a project's files that turned out to have been changed
         return self.copy_id.startswith(ADOPTED) and not (self.series or self.lost)
 
     @property

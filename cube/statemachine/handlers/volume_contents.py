@@ -57,6 +57,7 @@ def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> 
         return _adopt(draft, body)
     for seen in body.seen:
         _note_contents(draft, body.node_id, seen)
+        _note_left_behind(draft, body.node_id, seen)
     for written in body.written:
         task = draft.task(written.task_id)
         if task is not None and task.node_id == body.node_id and may_keep_data(draft.base, task):
@@ -82,6 +83,21 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
     if before.missing_since_ms != after.missing_since_ms:
         kind = "volume_missing" if after.missing_since_ms else "volume_found"
         announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")
+
+
+def _note_left_behind(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
+    """Let a copy of a project's files expire, or keep it if a task had changed it after all."""
+    copies = list(draft.storage.set_aside)
+    for at, copy in enumerate(copies):
+        if copy.is_unexamined and (copy.node_id, copy.engine_name) == (node_id, seen.engine_name):
+            kind = OperationKind.MOVE if seen.is_unchanged else OperationKind.RESTORE
+            copies[at] = msgspec.structs.replace(
+                copy, is_unexamined=False, is_kept=not seen.is_unchanged, replaced_by=kind
+            )
+            draft.storage = msgspec.structs.replace(draft.storage, set_aside=tuple(copies))
+            if not seen.is_unchanged:
+                where = f"on {draft.base.name_of_node(node_id)}"
+                announce(draft, "volume_set_aside", copy.reference, where)
 
 
 def _start_afresh(draft: Draft, body: RelocateVolume) -> Outcome | None:
@@ -129,9 +145,8 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
         return  # the task that it replaces may still write; the node reports again after its end
     record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
     same_path = [one for one in kept if one.target == written.target]
-    is_elsewhere = any(one.node_id != task.node_id for one in kept) or volumes.is_on_other_node(
-        draft, job, volumes.sticky(job, task.group, group, task.slot), task.node_id
-    )
+    declared = (draft.volume(job.id, *one) for one in volumes.sticky(job, task.group, group, slot))
+    is_elsewhere = any(one and one.node_id != task.node_id for one in (*kept, *declared))
     is_past = task.state is TaskState.LOST or task.released
     was_replaced = is_past and any(one.fence > task.fence for one in peers)
     if same_path or is_elsewhere or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:

@@ -509,6 +509,7 @@ def _replace_copy(
             new,
             contents=_known_contents(draft.base, request, old),
             missing_since_ms=0,
+            is_unchanged=False,
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
         )
     if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):

@@ -15,10 +15,12 @@ from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
+from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.anonymous import anonymous_target, keeps_volume_at
-from cube.model.storage.operations import data_key
+from cube.model.storage.operations import OperationKind, SetAsideCopy, data_key
 from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
     RelocateVolume,
@@ -28,8 +30,11 @@ from cube.model.storage.volumes import (
     shared_by,
     volumes_of,
 )
+from cube.model.unchanged_files import is_loose
+from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
+from cube.statemachine.handlers.tasks import set_desired
 
 # maximum number of records kept for volumes that no job uses any more
 RETIRED_MAX = 10_000
@@ -38,16 +43,19 @@ Records = tuple[tuple[str, int, str], ...]  # each record is (group name, slot n
 
 
 def is_on_other_node(draft: Draft, job: Job, records: Records, at: NodeId) -> bool:
-    """Return True if any of the volumes is on a node other than `at`."""
+    """Return True if any of the volumes is on a node other than `at`, and is not loose."""
     return any(
-        volume is not None and volume.node_id != at
+        volume is not None and volume.node_id != at and not is_loose(draft.base, volume)
         for volume in (draft.volume(job.volumes_id, *record) for record in records)
     )
 
 
 def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None:
-    """Assign all unassigned volumes to the node `at`."""
+    """Assign all unassigned and loose volumes to the node `at`."""
     for name, slot, source in records:
+        volume = draft.volume(job.volumes_id, name, slot, source)
+        if volume is not None and volume.node_id != at and is_loose(draft.base, volume):
+            _leave_behind(draft, set_or_alone(draft.base, volume.node_id, source))
         if draft.volume(job.volumes_id, name, slot, source) is None:
             draft.put_volume(
                 Volume(
@@ -60,6 +68,31 @@ def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None
                     created_at_ms=draft.now_ms,
                 )
             )
+
+
+def _leave_behind(draft: Draft, volume_set: VolumeSet) -> None:
+    """Drop a loose set's records, and set its copies aside. See cube.model.unchanged_files."""
+    node_id = volume_set.node_id
+    for record in volume_set.records:
+        draft.drop_volume(record)
+    for name in volume_set.names:
+        copy = SetAsideCopy(
+            node_id=node_id,
+            name=name,
+            copy_id=draft.storage.data_of(node_id, name).copy_id,
+            replaced_by=OperationKind.MOVE,
+            at_ms=draft.now_ms,
+            is_kept=True,
+            is_unexamined=True,
+        )
+        volume_copies.set_aside(draft, copy)
+        volume_copies.put_placeholder(draft, node_id, name, f"{draft.index}")
+    # A lost task would otherwise resume with the old copy when its node returns.
+    for old in tasks_of_set(draft.base, volume_set):
+        task = draft.task(old.id)
+        if task is not None and (not task.ended or task.state is TaskState.LOST):
+            set_desired(draft, task, Desired.STOP, StopReason.REPLACED)
+    prune_copies(draft)
 
 
 def sticky(job: Job, name: str, group: GroupSpec, slot: int) -> Records:

@@ -50,6 +50,9 @@ class Node:
     async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
         return dict.fromkeys(names, Contents.FILLED)
 
+    async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
+        return set()
+
     async def propose(self, body: c.Body, *, actor: str = "") -> Proposed:
         self.proposals += 1
         if isinstance(self.trouble, Exception):

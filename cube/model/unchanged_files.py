@@ -1,0 +1,31 @@
+"""Volumes that hold nothing but unchanged copies of a project's files (see storage/copies.py).
+
+Such a volume has a record like any other, so it is shared, moved and purged as usual. Its node
+reports whether the files still have the contents that were copied; owners, modes and times do not
+count. While that node is gone or closed, the record is *loose*: an empty slot may be placed
+elsewhere, with a new copy.
+
+The last report may have missed a write, so the old copy is set aside until its node has examined it
+again. It then expires, or is kept and pointed out to the user.
+"""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.failovers import is_gone
+from cube.model.storage.volumes import Volume
+from cube.model.volume_sets import set_or_alone
+
+
+def is_loose(state: ClusterState, record: Volume) -> bool:
+    """Return True if the volume's node takes no tasks, and nothing in its set has been changed."""
+    node_id, storage = record.node_id, state.storage
+    if not is_gone(state, node_id):
+        node = state.nodes[node_id]
+        if node.eligible and node.drain_deadline_ms is None and not node.engine_down_at_ms:
+            return False
+    return all(
+        storage.data_of(node_id, name).is_unchanged
+        and not any(operation.uses(node_id, name) for operation in storage.active())
+        for name in set_or_alone(state, node_id, record.name).names
+    )
