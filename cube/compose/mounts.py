@@ -9,7 +9,7 @@ from cube.compose.hostpaths import READ_ALL, mounts_of, settle_parts
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
 from cube.compose.tmpfs import long_syntax_mode, read_tmpfs_options
-from cube.model.job import TIME_ZONE_FILES, DriverName
+from cube.model.job import TIME_ZONE_PATH, DriverName
 from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 from cube.model.storage.filesystems import PROPAGATIONS
 from cube.model.storage.volumes import plain_path
@@ -284,7 +284,7 @@ def _create_if_missing(
     source = str(mount.get("source"))
     if mount.get("type") != "bind" or mount.get("create"):
         return
-    if source in TIME_ZONE_FILES:
+    if TIME_ZONE_PATH.fullmatch(source):
         if not mount.get("read_only"):
             reading.note(path, 'is writable, so it needs allow = ["bind"]; add :ro to avoid that')
         return

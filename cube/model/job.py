@@ -8,6 +8,7 @@ plain dicts because the codec needs them to be, but they are never modified afte
 from __future__ import annotations
 
 import enum
+import re
 
 import msgspec
 
@@ -197,7 +198,7 @@ class PortSpec(msgspec.Struct, frozen=True):
         return self.target or self.host or self.publish
 
 
-TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
+TIME_ZONE_PATH = re.compile(r"/etc/localtime|/etc/timezone|/usr/share/zoneinfo(/[A-Za-z0-9_+-]+)*")
 UNMASKED_PATHS = "systempaths=unconfined"  # the `security_opt` that exposes all of /proc and /sys
 
 
@@ -244,7 +245,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     def is_time_zone(self) -> bool:
         """Return True if the mount only reads the host's time zone, which needs no permission."""
         is_plain = self.type is MountType.BIND and not (self.create or self.options)
-        return is_plain and self.read_only and self.source in TIME_ZONE_FILES
+        return is_plain and self.read_only and bool(TIME_ZONE_PATH.fullmatch(self.source))
 
     @property
     def is_sticky(self) -> bool:

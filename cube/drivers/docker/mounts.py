@@ -52,8 +52,13 @@ def check_subpaths(launch: Launch, api_version: str) -> None:
 
 def without_missing_time_zone(launch: Launch) -> Launch:
     """Leave out the mounts of time zone files that this host lacks, as many lack /etc/timezone."""
-    mounts = (one for one in launch.mounts if not one.is_time_zone or os.path.isfile(one.source))
+    mounts = (one for one in launch.mounts if not one.is_time_zone or _has_zone(one.source))
     return msgspec.structs.replace(launch, mounts=tuple(mounts))
+
+
+def _has_zone(path: str) -> bool:
+    # Docker leaves an empty directory at /etc/timezone when a container mounts the missing file.
+    return os.path.isfile(path) if path.startswith("/etc/") else os.path.exists(path)
 
 
 def with_secret_options(launch: Launch) -> Launch:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -144,7 +145,9 @@ async def test_time_zone_needs_no_permission_and_is_left_out_if_the_host_lacks_i
     link, missing = tmp_path / "localtime", tmp_path / "timezone"
     (tmp_path / "UTC").write_text("TZif")
     link.symlink_to("UTC")
-    monkeypatch.setattr("cube.model.job.TIME_ZONE_FILES", (str(link), str(missing)))
+    monkeypatch.setattr(
+        "cube.model.job.TIME_ZONE_PATH", re.compile(f"{re.escape(str(tmp_path))}/.*")
+    )
     mounts = tuple(
         MountSpec(MountType.BIND, f"/etc/{path.name}", str(path), read_only=True)
         for path in (link, missing)
