@@ -154,7 +154,6 @@ def _note_separate_volumes(reading: Reading, spec: JobSpec) -> None:
         (at, group, mount)
         for at, group, mount in _mounts(reading, spec)
         if mount.type is MountType.VOLUME
-        and not any(f.copy_to == mount.target for f in group.mounts)
     ]
     users = Counter(source for _, source in {(id(g), mount.source) for _, g, mount in mounts})
     for at, group, mount in mounts:
@@ -166,7 +165,12 @@ def _note_separate_volumes(reading: Reading, spec: JobSpec) -> None:
             one.attribute in ("node.name", "node.id") and one.operator == "=="
             for one in group.placement.constraints
         )
-        if is_split and not is_pinned and not group.disposable:
+        if not is_split or is_pinned or group.disposable:
+            continue
+        if any(file.copy_to == mount.target.rstrip("/") for file in group.mounts):
+            sentence = "tasks on different nodes do not see each other's changes to these files"
+            reading.note(at, sentence, Weight.NOTE)
+        else:
             sentence = _SEPARATE_VOLUMES.format(f"the volume {mount.source}")
             reading.note(at, sentence, Weight.DANGER, _SEPARATE_VOLUMES, mount.source)
 

@@ -190,9 +190,9 @@ def _own_mounts(
 
 
 def _ownership(directory: LocalFiles) -> dict[str, object]:
-    """Return the mount keys for an empty directory that was prepared for a user other than root."""
+    """Return the mount keys for an empty directory that is private or meant for another user."""
     uid, gid = directory.owner
-    if not (uid or gid or directory.mode & stat.S_IWOTH):
+    if not (uid or gid or directory.mode & stat.S_IWOTH or not directory.mode & 0o077):
         return {}
     return {"uid": uid, "gid": gid, "mode": f"{directory.mode:04o}"}
 
@@ -229,9 +229,7 @@ def _volume(
     elif not mount.get("read_only"):
         reading.note(
             at,
-            f"{shown(path)} is writable, so it is copied into the volume {name}, and each task stays on "
-            "the node that has its data; replicas on other nodes have separate data; "
-            "add :ro if they only read it",
+            f"{shown(path)} is copied into the volume {name}, which keeps what tasks write to it",
             Weight.NOTE,
             _VOLUMES,
             shown(path),

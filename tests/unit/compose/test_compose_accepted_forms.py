@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from cube.compose.surroundings import LocalFiles
 from cube.model.cluster import ClusterState
 from cube.model.commands import SubmitJob
 from cube.model.ids import JobId
 from cube.model.levels import spec_for_level, usable
 from cube.model.security.privileges import required_privileges
-from tests.unit.compose.composing import composed, errors, service, service_errors
+from tests.unit.compose.composing import around, composed, errors, service, service_errors
 
 
 def warnings(tree: dict[str, Any], **top: Any) -> str:
@@ -174,3 +176,10 @@ def test_cron_nickname_is_expanded(nickname: str, schedule: str) -> None:
 def test_unknown_cron_nickname_lists_the_known_ones() -> None:
     [problem] = errors(cron_file("@reboot")).values()
     assert "is not one of @yearly" in problem
+
+
+@pytest.mark.parametrize(("mode", "expected"), [(0o700, 0o700), (0o777, 0o777), (0o755, 0)])
+def test_empty_directory_of_root_keeps_an_unusual_mode(mode: int, expected: int) -> None:
+    mounted = {"keys": LocalFiles({}, is_directory=True, mode=mode)}
+    inputs = msgspec.structs.replace(around(), mounted=mounted)
+    assert service({"volumes": ["./keys:/keys"]}, inputs).mounts[0].mode == expected

@@ -162,6 +162,12 @@ def test_project_that_does_not_meet_a_difference_gets_no_line(web: Tree, rest: T
     assert (found.warnings, found.remarks) == ((), ())
 
 
+def test_replicas_with_copied_files_get_a_note_rather_than_a_warning() -> None:
+    found = project({"volumes": ["./upstream.conf:/u"], "deploy": {"replicas": 2}})
+    assert "each other's changes" in found.remarks[1]
+    assert not found.warnings
+
+
 def test_only_ignored_keys_that_change_nothing_in_a_task_are_quiet() -> None:
     quiet = {
         name
