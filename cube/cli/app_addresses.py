@@ -36,7 +36,7 @@ def print_answers(
         out(f"  … and {len(pairs) - len(shown)} more{hint and ': '}{hint}")
     by_missing: dict[tuple[str, ...], dict[int, None]] = {}
     for service, address in pairs:
-        if address.is_everywhere:
+        if address.is_everywhere and not address.is_local:
             by_missing.setdefault(address.missing, {})[service.published] = None
     for missing, ports in by_missing.items():
         verb = "port {} is published" if len(ports) == 1 else "ports {} are published"
@@ -47,6 +47,9 @@ def print_answers(
 def _annotation(service: ServiceView, answer: AnswerView) -> str:
     if answer.is_everywhere and not service.healthy:
         return f"no healthy task; see cube why {service.job}"
+    if answer.is_local and answer.is_everywhere:
+        exceptions = f" except {', '.join(answer.missing)}" if answer.missing else ""
+        return f"only for programs on the nodes{exceptions}"
     if answer.is_local:
         return (
             f"only for programs on {answer.node}"

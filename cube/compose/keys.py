@@ -400,7 +400,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "ports": {
         "app_protocol": _noted("nothing in Cube asks for it"),
         "host_ip": _honoured(
-            "address: 127.0.0.1 or ::1 for programs of the task's host alone, or an IPv4 address "
+            "address: 127.0.0.1 or ::1 for programs on the nodes alone, or an IPv4 address "
             "of the node that runs the task"
         ),
         "mode": _honoured("ingress, and without it: publish; host: host, only where the task runs"),

@@ -1,7 +1,7 @@
 """Read the ports, networks and aliases of a compose service.
 
 A published port is open on every node, unless it is restricted to one host (`mode: host` or
-127.0.0.1). Each compose network becomes a name in the job file's `networks`, and the default
+an address). Each compose network becomes a name in the job file's `networks`, and the default
 network becomes the job's own network.
 """
 

@@ -144,6 +144,18 @@ def loopback_ports(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) ->
     return group.ports.keys() - {opening.name for opening in openings(group)}
 
 
+def node_loopback(port: PortSpec) -> str:
+    """Return the loopback address at which every node serves this port, or "" if they do not.
+
+    Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1.
+    """
+    # Release 0.2.0 accepted addresses with a trailing bracket.
+    address = port.address.removesuffix("]")
+    if not (port.host and address and is_loopback(address)):
+        return ""
+    return "127.0.0.1" if ":" in address else address
+
+
 def with_any_ports(spec: JobSpec) -> JobSpec:
     """Return a spec from below PRIVATE_PORTS_LEVEL with `host = "any"` wherever that was implied."""
     groups = {name: _with_any_ports(group) for name, group in spec.groups.items()}

@@ -115,6 +115,7 @@ TOKENS_LEVEL = SINCE["NoteTokenUse"]
 DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
 LISTENING_LEVEL = SINCE["Task.listening"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
+LOOPBACK_LEVEL = 5  # from then on, a job cannot take a loopback port that another job has
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]

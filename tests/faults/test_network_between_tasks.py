@@ -448,18 +448,39 @@ def is_git(cluster: Networked, host: int) -> bool:
         return False
 
 
+SITE = """
+name: site
+services:
+  page:
+    image: busybox
+    command: sh -c "touch /www/index.html; chown 1 /www/index.html; exec httpd -f -h /www"
+    volumes: ["./index.html:/www/index.html"]
+    ports: ["127.0.0.1:3000:80"]
+"""
+
+
+def page_at(cluster: Networked, host: int, address: str = "127.0.0.1") -> str:
+    script = f"curl -s -m 2 --noproxy '*' http://{address}:3000/ || true"
+    return cluster.run(host, "sh", "-c", script)
+
+
+def shorten_grace(cluster: Networked) -> None:
+    if cluster.environment["CUBE_CLUSTER_NODE_GRACE"] != "3s":
+        cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
+        for agent in cluster.agents:
+            agent.kill()
+            cluster.start(agent)
+        for agent in cluster.agents:
+            cluster.wait_ready(agent)
+
+
 def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop: Networked) -> None:
     """New connections reach other tasks within seconds, and open connections are reset once the
     node is marked down. After the node is removed, its host rejoins with an empty data directory.
     The host cannot join the task network as long as one of its addresses overlaps that network's
     range.
     """
-    shop.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
-    for agent in shop.agents:
-        agent.kill()
-        shop.start(agent)
-    for agent in shop.agents:
-        shop.wait_ready(agent)
+    shorten_grace(shop)
     containers = wait_for_web(shop)
     dead, web = shop.agents[2], shop.address_of(WEB)
     with contextlib.ExitStack() as stack:
@@ -500,3 +521,35 @@ def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop:
     shop.wait_for("the leader has seen it return", lambda: shop.all_ready(3))
     shop.cube("scale", "shop/web=4")
     shop.wait_for("it has a task that finds db", lambda: len(set(shop.homes("web"))) == 3)
+
+
+def test_loopback_port_follows_a_task_that_leaves_its_unchanged_file_behind(
+    shop: Networked, tmp_path: Path
+) -> None:
+    """The old task outlives its agent, and changes the file when nobody can report that."""
+    (tmp_path / "compose.yaml").write_text(SITE)
+    (tmp_path / "index.html").write_text("hello")
+    shorten_grace(shop)
+    shop.cube("run", str(tmp_path / "compose.yaml"))
+    shop.wait_for("all hosts serve it", lambda: {page_at(shop, n) for n in EVERYWHERE} == {"hello"})
+    [(home, old)] = [(one, box) for one in shop.agents for box in shop.containers(one, "site.page")]
+    first, second = (one.number for one in shop.agents if one is not home)
+    assert page_at(shop, second, shop.network.address(first)) == ""
+    shop.wait_for(
+        "it is known to be unchanged",
+        lambda: any(
+            (job["job"], job["outcome"]) == ("site", "comes_back")
+            for host in (home.try_get("/v1/forecast") or {"hosts": []})["hosts"]
+            for job in host["jobs"]
+        ),
+    )
+    home.kill()
+    old.run("echo changed > /www/index.html")
+    shop.wait_for("it has moved", lambda: page_at(shop, first) == page_at(shop, second) == "hello")
+    shop.start(home)
+    shop.wait_for("its old host serves it", lambda: page_at(shop, home.number) == "hello")
+    shop.wait_for(
+        "the write is pointed out",
+        lambda: "data that it wrote to site.index.html" in str(home.try_get("/v1/attention")),
+    )
+    shop.cube("stop", "site")

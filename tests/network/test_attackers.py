@@ -430,6 +430,15 @@ def test_port_published_on_localhost_does_not_capture_traffic_to_other_loopback_
         assert {reply.split()[0] for reply in lab.ask(1, "127.0.0.53", 9001)} == {"host"}
 
 
+def test_loopback_port_for_a_task_elsewhere_is_reachable_only_from_its_own_host(lab: Lab) -> None:
+    port = HostPort(Protocol.TCP, 9001, Endpoint(DB2, PORT), "127.0.0.1")
+    lab.cluster.loopback_ports = {1: (port,)}
+    lab.apply()
+    assert set(lab.ask(1, "127.0.0.1", 9001)) == {f"2t2 saw {GATE1}"}
+    for source in ("clients", "bridge", "1t4", 2):
+        assert set(lab.ask(source, lab.address(1), 9001)) == {"ConnectionRefusedError"}
+
+
 def test_private_host_port_is_reachable_only_from_its_own_host(lab: Lab) -> None:
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}

@@ -26,6 +26,7 @@ from cube.model.exposure import (
     Opening,
     Way,
     newest_group,
+    node_loopback,
     openings,
     public_host_ports,
     serving_port,
@@ -79,7 +80,8 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
 
     `nodes` holds the nodes that run the job's tasks. If any of these nodes changes, the part must
     be recomputed. `published` is keyed by port_key. `loopback_range_ports` holds all but the first
-    port of each range that is limited to one address.
+    port of each range that is limited to one address. `forwarded` has the job's fixed loopback ports,
+    by address and port_key, each with the way to a task on another host, if it needs and has one.
     """
 
     nodes: frozenset[NodeId]
@@ -89,6 +91,7 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     host_ports: tuple[HostPort, ...]
     loopback_ports: tuple[HostPort, ...]
     loopback_range_ports: tuple[HostPort, ...]
+    forwarded: dict[tuple[str, int], HostPort | None]
     process_ports: tuple[tuple[Protocol, int], ...]
     awaited_ports: tuple[tuple[Protocol, int], ...]
     local_tasks: tuple[TaskAddress, ...]
@@ -233,6 +236,7 @@ class _JobPartBuilder:
         self._host_ports: list[HostPort] = []
         self._loopback_ports: list[HostPort] = []
         self._loopback_range_ports: list[HostPort] = []
+        self._forwarded: dict[tuple[str, int], HostPort | None] = {}
         self._process_ports: list[tuple[Protocol, int]] = []
         self._awaited_ports: list[tuple[Protocol, int]] = []
         self._local_tasks: list[TaskAddress] = []
@@ -308,6 +312,7 @@ class _JobPartBuilder:
             service = self._with_kept(service, group, kept, task_at, chosen)
         self._services.append(service)
         self._publish(wanted, backends, is_leaving=name not in self._job.spec.groups)
+        self._forward(group, backends)
 
     def _with_kept(
         self,
@@ -467,6 +472,26 @@ class _JobPartBuilder:
                 if is_leaving or known is None:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
 
+    def _forward(self, group: GroupSpec, backends: list[_Backend]) -> None:
+        """Lead the group's loopback ports to a task on another host, for a proxy on this one."""
+        for port in group.ports.values():
+            if not (at := node_loopback(port)):
+                continue
+            able = [
+                (backend, own)
+                for backend in preferred_backends(backends)
+                for own in backend.task.ports
+                if backend.task.number and (own.protocol, own.host) == (port.protocol, port.host)
+            ]
+            is_here = any(backend.place.is_near for backend, _ in able)
+            to = () if is_here else self._rotate([backend.at(own) for backend, own in able])
+            for n, number in enumerate(port.numbers(port.host)):
+                key = at, port_key(number, port.protocol)
+                self._forwarded.setdefault(key, None)
+                if to and to[0].port + n <= PORT_MAX:
+                    endpoint = Endpoint(to[0].address, to[0].port + n)
+                    self._forwarded[key] = HostPort(port.protocol, number, endpoint, at)
+
     def _behind(
         self, opening: Opening, backends: list[_Backend]
     ) -> list[tuple[_Backend, TaskPort]]:
@@ -512,6 +537,7 @@ class _JobPartBuilder:
             host_ports=tuple(self._host_ports),
             loopback_ports=tuple(self._loopback_ports),
             loopback_range_ports=tuple(self._loopback_range_ports),
+            forwarded=self._forwarded,
             process_ports=tuple(self._process_ports),
             awaited_ports=tuple(self._awaited_ports),
             local_tasks=tuple(self._local_tasks),

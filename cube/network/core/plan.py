@@ -160,7 +160,7 @@ class Planner:
             port_ranges=ranges.everywhere,
             host_ports=tuple([port for part in parts for port in part.host_ports]),
             outside_nodes=_outside_nodes(state.nodes.values()),
-            loopback_ports=(*loopback, *ranges.loopback),
+            loopback_ports=(*self._forwarded(state, me), *loopback, *ranges.loopback),
             process_ports=tuple(sorted([port for part in parts for port in part.process_ports])),
             awaited_ports=tuple(sorted([port for part in parts for port in part.awaited_ports])),
             local_tasks=tuple([task for part in parts for task in part.local_tasks]),
@@ -211,6 +211,20 @@ class Planner:
                 if not _is_owner(state, key := port_key(number, protocol), job_id):
                     ports.pop(key, None)
         return tuple([ports[key] for key in sorted(ports)])
+
+    def _forwarded(self, state: ClusterState, me: Node) -> list[HostPort]:
+        """Return the loopback ports that lead to other hosts.
+
+        A port that a task on this host has stays with that task. Two jobs that got the same port
+        from an older release each keep it only where they run.
+        """
+        found: dict[tuple[str, int], HostPort | None] = {}
+        for job_id, (_, part) in self._parts.items():
+            for key, port in part.forwarded.items() if state.jobs[job_id].listed else ():
+                is_contested = key in found or _is_published_by_other(state, key[1], job_id)
+                found[key] = None if is_contested else port
+        used = state.ports.get(me.facts.advertise, ())
+        return [port for (_, key), port in found.items() if port and key not in used]
 
     def _port_ranges(self, state: ClusterState, published: tuple[PublishedPort, ...]) -> _Ranges:
         """Return the parts of each range that its job owns, without overlaps.

@@ -154,9 +154,10 @@ class PortRange(msgspec.Struct, frozen=True):
 
 
 class HostPort(msgspec.Struct, frozen=True):
-    """A host port that routes to one local task (`host` in a job file).
+    """A host port that routes to one task (`host` in a job file).
 
-    `address` is set for ports at one address. A private port is open only to programs on this host.
+    `address` is set for ports at one address. Only a loopback port can lead to another node. A private
+    port is open only to programs on this host.
     """
 
     protocol: Protocol
