@@ -19,7 +19,7 @@ from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
 from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
-from cube.scheduler.restart import Next, SlotHistory, slot_history, up_to_date
+from cube.scheduler.restart import Next, SlotHistory, awaiting_address, slot_history, up_to_date
 from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
 from cube.scheduler.watch import GroupWatch
@@ -385,6 +385,8 @@ class GroupPass:
             version,
             is_pinned=self._keeps_data(number),
         )
+        if volumes_of(self.group) or self._keeps_data(number):
+            past = awaiting_address(past, draft.state.nodes, draft.now_ms)
         if past.verdict is Next.DONE:
             return
         self._in_transit += 1

@@ -53,6 +53,7 @@ LOOP_GRID_MS = 1_000
 NODE_RETURN_WINDOW_MS = 600_000
 # how long to wait for a reconnected node to report the status of its lost tasks
 RETURNED_WAIT_MS = 5_000
+RELEASE_WAIT_MS = 30_000  # how long a slot with data waits for its last task's address
 # if a task ran this long before failing, the backoff is reset (Kubernetes: 10 min)
 GOOD_RUN_MS = 600_000
 
@@ -175,6 +176,23 @@ def slot_history(
                 return _after_failure(group, last, now_ms)  # back off to avoid a busy loop
             return SlotHistory(Next.DONE, last=last)
     return SlotHistory(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
+
+
+def awaiting_address(past: SlotHistory, nodes: Mapping[NodeId, Node], now_ms: int) -> SlotHistory:
+    """Delay the placement of a slot with data until its node has freed the last task's address.
+
+    The new task would otherwise get a second address, and its peers would count it twice.
+    """
+    last = past.last
+    if past.verdict is not Next.PLACE or last is None or last.released or not last.number:
+        return past
+    node = nodes.get(last.node_id)
+    if node is None or node.status is not NodeStatus.READY or last.is_given_up:
+        return past
+    until_ms = max(node.status_at_ms, last.state_at_ms) + RELEASE_WAIT_MS
+    if until_ms <= now_ms or last.state not in (TaskState.LOST, TaskState.FAILED):
+        return past
+    return SlotHistory(Next.WAIT, until_ms, last=last)
 
 
 def stays_ended(group: GroupSpec, failed: Task) -> bool:

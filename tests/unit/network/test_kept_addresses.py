@@ -20,7 +20,8 @@ from cube.network.adapters.linux.udp_flows import misdirected
 from cube.network.core.names import NameTable
 from cube.network.core.plan import Planner
 from cube.statemachine import snapshot
-from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
+from tests.fakes.mesh_cluster import ON, MeshCluster, address, container, mesh_facts
+from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import job
 from tests.unit.network.test_names import HOST, Names
 
@@ -107,6 +108,23 @@ def test_address_without_a_task_resolves_and_is_refused_until_it_is_reused() -> 
     shop.end(task)
     assert (shop.resolve(), shop.reached(cached)) == ([cached], "")
     assert shop.start("n2")[1] == shop.reached(cached) == cached
+
+
+def test_task_with_data_keeps_its_address_if_it_is_updated_while_its_node_is_down() -> None:
+    cluster = Cluster(mesh_facts("n1"))
+    cluster.do(c.ChangeSettings(network=ON))
+    cluster.submit(job("shop", {"g": container(mounts=DATA)}))
+    cluster.roll()
+    old = cluster.live("shop")[0]
+    cluster.down("n1")
+    cluster.submit(job("shop", {"g": container(mounts=DATA, image="newer")}))
+    cluster.plan()
+    cluster.down("n1", NodeStatus.READY)
+    cluster.plan()
+    cluster.report(old, "failed", released=True)
+    cluster.roll()
+    new = cluster.live("shop")[0]
+    assert (new.version, new.number) == (2, old.number) != (2, 0)
 
 
 def test_address_outlives_its_node_and_is_not_given_to_the_nodes_successor() -> None:
