@@ -251,7 +251,32 @@ def test_service_name_resolves_only_for_clients_that_may_connect() -> None:
                         str(one) for rrset in dns.message.from_wire(reply).answer for one in rrset
                     ]
                     is_near = bool(set(client.networks) & set(service.networks))
-                    assert found == ([service.address] if is_near else [])
+                    assert len(found) == is_near
+                    if found and found != [service.address]:
+                        target = dict(service.forwards).get(found[0], found[0])
+                        owner = view.clients.get(target)
+                        assert not target or (owner and owner.group == group_)
+
+    for_any_history(check)
+
+
+def test_kept_address_leads_to_a_healthy_task_of_its_service_if_there_is_one() -> None:
+    def check(packets: Packets) -> None:
+        state = packets.state
+        for kept in (one for of_node in state.kept_addresses.values() for one in of_node.values()):
+            address, job_id = (
+                f"10.212.{kept.node_number}.{kept.number}",
+                state.job_names.get(kept.job),
+            )
+            healthy = packets.backends(job_id, kept.group) if job_id else []
+            for from_, view in packets.plans.items():
+                wanted = {
+                    packets.address(one)
+                    for one in packets.without_silent(healthy, from_)
+                    if one.number
+                }
+                forwards = dict(pair for service in view.services for pair in service.forwards)
+                assert not wanted or forwards.get(address, address) in wanted
 
     for_any_history(check)
 

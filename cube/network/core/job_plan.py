@@ -245,10 +245,7 @@ class _JobPartBuilder:
     def add(
         self, name: str, names: tuple[str, ...], tasks: list[Task], kept: dict[str, int]
     ) -> None:
-        """Add one of the job's groups, along with its tasks that have not been released yet.
-
-        `kept` maps the addresses that the group keeps to their slots.
-        """
+        """Add a group with its unreleased tasks. `kept` maps its kept addresses to their slots."""
         group = newest_group(self._job, name)
         wanted = openings(group, self._state.level)
         networks = networks_of(self._job, group) + self._extra_networks
@@ -308,9 +305,7 @@ class _JobPartBuilder:
         # only to healthy tasks.
         chosen = preferred_backends(backends or unready)
         service = self._with_endpoints(service, group, chosen)
-        if kept or group.endpoint_mode is EndpointMode.DNSRR:
-            service = self._with_kept(service, group, kept, task_at, chosen)
-        self._services.append(service)
+        self._services.append(self._with_kept(service, group, kept, task_at, chosen))
         self._publish(wanted, backends, is_leaving=name not in self._job.spec.groups)
         self._forward(group, backends)
 
@@ -323,6 +318,8 @@ class _JobPartBuilder:
         backends: list[_Backend],
     ) -> Service:
         """Return the service with its own addresses and forwards filled in."""
+        if not kept and group.endpoint_mode is not EndpointMode.DNSRR:
+            return service
         own: tuple[str, ...] = ()
         if self._job.spec.names_tasks(group):
             is_single = group.endpoint_mode is EndpointMode.AUTO
