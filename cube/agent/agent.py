@@ -263,7 +263,9 @@ class Agent:
             node_id=base.node_id,
             clock=base.clock,
             files_max=self._task_files_max,
-            registry=own_registry(base.feed, self._registry.address, self._registry.password),
+            registry=own_registry(
+                base.feed, self._registry.address, self._registry.password, self._images.blobs
+            ),
             on_answer=self._measuring.measures.engine_answered,
             identities=self._networking.identities,
             is_adopted=self._volumes.is_adopted,

@@ -14,8 +14,10 @@ from cube.drivers.process.command import has_landlock
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
 from cube.model.ids import ClusterId, NodeId
+from cube.model.images.repository import PushedImage
 from cube.model.security.privileges import account_range
 from cube.network.adapters.linux.identity import TaskIdentities
+from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 
@@ -114,10 +116,21 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
         docker.permit(config.drivers.docker.allow)
 
 
-def own_registry(feed: StateFeed, address: Callable[[], str], password: str) -> OwnRegistry:
-    """Return the registry from which this node's engine pulls the cluster's images."""
+def own_registry(
+    feed: StateFeed, address: Callable[[], str], password: str, blobs: ClusterBlobs
+) -> OwnRegistry:
+    """Return the registry from which this node gets the cluster's images and bundles."""
+
+    def image_at(name: str, digest: str) -> PushedImage | None:
+        repository = feed.state.repositories.get(name)
+        return None if repository is None else repository.image(digest)
+
     return OwnRegistry(
-        address, lambda image, digest: feed.state.repository_of(image, digest), password
+        address,
+        lambda image, digest: feed.state.repository_of(image, digest),
+        password,
+        image_at,
+        blobs.read,
     )
 
 

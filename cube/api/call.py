@@ -341,10 +341,10 @@ class Call:
         """Return True if the caller may read the blob.
 
         The blob must belong to an image that the caller can see, or have been uploaded by the
-        caller's application.
+        caller's application. Viewers see no bundles, which may hold private files.
         """
         app = self.identity.app
-        if not app or (app, digest) in self.api.sent_blobs:
+        if not self.is_viewer and (not app or (app, digest) in self.api.sent_blobs):
             return True
         images = (
             image for repository in self.state.repositories.values() for image in repository.images

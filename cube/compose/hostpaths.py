@@ -9,10 +9,10 @@ A mounted path below another one has a volume of its own, which is also mounted 
 outer path. All services therefore see the same files, without a host path that a task could
 replace with a link. In an application's job, which cannot nest volumes, the two stay separate.
 
-A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
-it has too many files or if they are too large. It is also rejected if it is writable and contains
-binary files, because such files are application data that exists only on the local machine.
-Once `cube volume import` has created its volume, such a directory is left alone.
+A file is shipped as a config, or as a secret if only its owner may read it. A path with many, large
+or binary files is shipped as one bundle instead (cube.model.storage.bundles). A writable path with
+a database's files is rejected. Once `cube volume import` has created the volume of such a
+directory, or of a large one, the directory is left alone.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ import stat
 from collections.abc import Mapping
 
 from cube.compose.notes import Weight
-from cube.compose.preparation import ValueToStore
+from cube.compose.preparation import BundleToSend, ValueToStore
 from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.parsing.tree_reader import shown
+from cube.model.storage.bundles import repository_of
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
-from cube.model.storage.stored_values import StoredKind, StoredRef
+from cube.model.storage.stored_values import NAME, StoredKind, StoredRef
 from cube.model.storage.volumes import plain_path
-from cube.model.units import format_size
 
-FILES_MAX = 32  # maximum files per mounted directory; each file uses one of a group's 64 mounts
+FILES_MAX = 32  # a directory with more is a bundle, because each file takes one of 64 mounts
+TAG_CHARS_MAX = 128
 _PLACEHOLDER_FILES = frozenset(
     {".gitkeep", ".gitignore", ".keep"}
 )  # placeholder files whose only purpose is to keep an empty directory in version control
@@ -119,7 +120,7 @@ def _is_below(path: str, top: str) -> bool:
     return path.startswith(f"{top}/") and not path.removeprefix(f"{top}/").startswith("..")
 
 
-def _is_within(name: str, tops: tuple[str, ...]) -> bool:
+def is_within(name: str, tops: tuple[str, ...]) -> bool:
     return any(f"{name}/".startswith(f"{top}/") for top in tops)
 
 
@@ -155,9 +156,11 @@ def _own_mounts(
     files = {
         name: file
         for name, file in mounted.files.items()
-        if name not in _PLACEHOLDER_FILES and not _is_within(name, inner)
+        if name not in _PLACEHOLDER_FILES and not is_within(name, inner)
     }
-    if empty := [name for name in mounted.empty_directories if not _is_within(name, inner)]:
+    is_bundle = mounted.is_large or not _fit_into_job(reading, path, files, is_read_only)
+    empty = [name for name in mounted.empty_directories if not is_within(name, inner)]
+    if empty and not is_bundle:
         more = f" and {len(empty) - 1} more" if len(empty) > 1 else ""
         reading.note(
             at,
@@ -167,7 +170,7 @@ def _own_mounts(
             "that tasks need",
             subject=shown(path),
         )
-    if not files and not mounted.trouble:
+    if not files and not mounted.trouble and not mounted.is_large:
         if is_read_only:
             return cover if inner else _volume(reading, at, mount, path)
         return _volume(reading, at, mount | _ownership(mounted), path)
@@ -177,9 +180,10 @@ def _own_mounts(
             f"{shown(path)} is a copy: it does not show what tasks write to its directory; "
             "remove :ro if it must",
         )
-    trouble = mounted.trouble or _shipping_problem(files, is_read_only=is_read_only)
-    if trouble:
-        return _imported(reading, at, mount, path, trouble)
+    if mounted.trouble:
+        return _imported(reading, at, mount, path, mounted.trouble)
+    if is_bundle:
+        return _bundle(reading, at, mount, path, inner, is_read_only=is_read_only)
     target = str(mount["target"]).rstrip("/")
     if is_read_only:
         # A tmpfs hides whatever the image has in this directory, as a bind mount would.
@@ -187,6 +191,33 @@ def _own_mounts(
         return cover + shipped if mounted.is_directory else shipped
     volume = _volume(reading, at, mount, path, files)
     return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
+
+
+def _bundle(
+    reading: Reading,
+    at: str,
+    mount: dict[str, object],
+    path: str,
+    inner: tuple[str, ...],
+    *,
+    is_read_only: bool,
+) -> Mounts:
+    """Return the mounts for a path that is sent as a bundle, and add it to `reading.to_send`."""
+    name, mounted = path_name(reading.project, path), reading.inputs.mounted[path]
+    assert mounted is not None
+    if mounted.is_directory and name in reading.inputs.imported:
+        return _imported(reading, at, mount, path, "has been imported")
+    bundle = mounted.pack(inner, not is_read_only)
+    if isinstance(bundle, str):
+        return _imported(reading, at, mount, path, bundle)
+    item = BundleToSend(path, repository_of(reading.project), name[:TAG_CHARS_MAX], bundle)
+    reading.to_send[path] = item
+    target = str(mount["target"]).rstrip("/")
+    files: dict[str, object] = {"type": "files", "source": item.source, "target": target}
+    if is_read_only:
+        return [files]
+    volume = _volume(reading, at, mount, path, mounted.files or {path: LocalFile(b"")})
+    return [*volume, files | {"copy_to": target}] if volume else []
 
 
 def _ownership(directory: LocalFiles) -> dict[str, object]:
@@ -237,22 +268,26 @@ def _volume(
     return [{**mount, "type": "volume", "source": name}]
 
 
-def _shipping_problem(files: Files, *, is_read_only: bool) -> str:
-    """Return the reason these files cannot be shipped with the job, or "" if they can."""
-    if len(files) > FILES_MAX:
-        return f"has more than {FILES_MAX} files"
+def _fit_into_job(reading: Reading, path: str, files: Files, is_read_only: bool) -> bool:
+    """Return True if the files can be shipped as configs and secrets."""
+    names = {path_name(reading.project, posixpath.join(path, name)) for name in files}
+    if len(files) > (1 if reading.inputs.bundles_all else FILES_MAX) or len(names) < len(files):
+        return False
+    if not all(map(NAME.fullmatch, names)) or not all(map(str.isprintable, files)):
+        return False
     has_text = any(_is_text(file.data) for file in files.values())
     for name, file in files.items():
-        subject = f"has {shown(name)}, which" if name else ""
-        bytes_max = _kind(file).bytes_max
-        if len(file.data) > bytes_max:
-            return f"{subject} is larger than {format_size(bytes_max)}".strip()
-        is_settings = _is_text(file.data) or (
-            has_text and name.lower().endswith(_WEB_ASSET_SUFFIXES)
-        )
-        if not is_read_only and not is_settings:
-            return f"{subject} is not text, and may be written to".strip()
-    return ""
+        is_asset = has_text and name.lower().endswith(_WEB_ASSET_SUFFIXES)
+        is_settings = is_read_only or is_asset or _is_text(file.data)
+        if len(file.data) > _kind(file).bytes_max or not is_settings:
+            return False
+    return True
+
+
+def shipped_mode(mode: int) -> int:
+    """Return the permissions that a local file has in a container."""
+    # The file's group means nothing in a container, so what the group may read, all may read.
+    return mode & 0o777 | (READ_ALL if mode & _OTHERS_READ else 0o400)
 
 
 def _kind(file: LocalFile) -> StoredKind:
@@ -278,9 +313,7 @@ def _files(
         ref = StoredRef(kind, path_name(reading.project, file_path))
         if not add_value(reading, at, ValueToStore(ref, file.data, file_path, is_file=True)):
             return []
-        # The file's group means nothing in a container, so what the group may read, all may read.
-        mode = file.mode & 0o777 | (READ_ALL if file.mode & _OTHERS_READ else 0o400)
-        mode |= 0o200 if is_copied else 0
+        mode = shipped_mode(file.mode) | (0o200 if is_copied else 0)
         if file.mode & _OTHERS_READ == stat.S_IRGRP:
             subject = shown(file_path)
             reading.note(at, _WIDENED.format(subject), topic=_WIDENED, subject=subject)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.compose.surroundings import Bundle
 from cube.model.storage.stored_values import StoredRef
 
 
@@ -22,6 +23,22 @@ class ValueToStore(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"ValueToStore({self.ref}, {len(self.data)} bytes)"
+
+
+class BundleToSend(msgspec.Struct, frozen=True):
+    """A bundle to send before the job is submitted. `origin` is its path in the compose file.
+
+    `tag` is the name of the path's volume, and shows later that the volume is not an imported one.
+    """
+
+    origin: str
+    repository: str
+    tag: str
+    bundle: Bundle
+
+    @property
+    def source(self) -> str:
+        return f"{self.repository}@{self.bundle.digest}"
 
 
 class Build(msgspec.Struct, frozen=True):

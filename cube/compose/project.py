@@ -19,7 +19,7 @@ from cube.compose.mounts import collect_local_paths, sources_by_user
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Note, Weight, summarize_notes
 from cube.compose.placed import places, plain
-from cube.compose.preparation import Build, ValueToStore
+from cube.compose.preparation import Build, BundleToSend, ValueToStore
 from cube.compose.routes.sites import add_sites
 from cube.compose.routes.withdraw import Sites, withdraw
 from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, storage_name
@@ -30,7 +30,15 @@ from cube.compose.volume_drivers import driver_mount
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.job import GROUPS_MAX, NETWORK_FS_TYPES, JobSpec, MountSpec, MountType, PortSpec
+from cube.model.job import (
+    GROUPS_MAX,
+    MOUNTS_MAX,
+    NETWORK_FS_TYPES,
+    JobSpec,
+    MountSpec,
+    MountType,
+    PortSpec,
+)
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.security.variables import embedded_values, may_be_password
@@ -64,6 +72,7 @@ class Composed(msgspec.Struct, frozen=True):
     project: str = ""  # the name that Docker Compose has for it
     # maps each variable that the files use, but that has no value, to the consequence
     assumed: dict[str, str] = {}
+    to_send: tuple[BundleToSend, ...] = ()
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -116,6 +125,7 @@ def parse_project(
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
     assumed: dict[str, str] = {}
+    given = inputs
     inputs, unset = _with_dotenv(inputs, assumed)
     reading, tree = _assemble(files, inputs)
     if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
@@ -143,6 +153,9 @@ def parse_project(
                 [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} paths beside it")]
             )
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
+    has_too_many = any(len(mounts) > MOUNTS_MAX for _, mounts in reading.mounts())
+    if has_too_many and inputs.mounted and not inputs.bundles_all:
+        return parse_project(files, msgspec.structs.replace(given, bundles_all=True))
     builds = order_builds(reading, reading.builds)
     written = _spec(reading)
     spec = _with_confidential(reading, add_sites(reading, written))
@@ -165,6 +178,7 @@ def parse_project(
         routed,
         project,
         assumed | reading.assumed,
+        tuple(reading.to_send.values()),
     )
 
 

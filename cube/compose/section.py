@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from cube.compose.keys import SECTIONS, Key, Support
 from cube.compose.notes import Note, Weight
 from cube.compose.placed import PlacedErrors, place
-from cube.compose.preparation import Build, ValueToStore
+from cube.compose.preparation import Build, BundleToSend, ValueToStore
 from cube.compose.surroundings import ProjectInputs
 from cube.model import units
 from cube.model.parsing import tree_reader
@@ -97,6 +97,7 @@ class Reading:
         # the kind and key of each secret or config with `content` or `environment`
         self.inline_values: set[tuple[str, str]] = set()
         self.to_store: dict[StoredRef, ValueToStore] = {}
+        self.to_send: dict[str, BundleToSend] = {}  # by path
         self.builds: list[Build] = []
         self.dependencies: dict[str, set[str]] = {}  # by service name
 

@@ -2,9 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
+
+from cube.model.images.repository import digest_of
+from cube.model.storage.bundles import Listing
+
+
+class Bundle(msgspec.Struct, frozen=True):
+    """The local files at the absolute `path`, ready to be sent. See cube.model.storage.bundles."""
+
+    path: str
+    listing: Listing
+    manifest: bytes
+
+    @property
+    def digest(self) -> str:
+        return digest_of(self.manifest)
 
 
 class LocalFile(msgspec.Struct, frozen=True):
@@ -17,7 +32,11 @@ class LocalFiles(msgspec.Struct, frozen=True):
     """The contents of a path relative to the compose file.
 
     A directory's files are keyed by their relative paths, and a single file is keyed by "".
-    `trouble` is a message explaining why some files could not be read.
+    `trouble` is a message explaining why some files could not be read. `files` is empty if the
+    directory `is_large`, or has more than plain files.
+
+    `pack` makes a bundle of the path, or returns the reason why it cannot. It takes the names to
+    leave out, and True if tasks may write to the files.
     """
 
     files: Mapping[str, LocalFile]
@@ -26,6 +45,8 @@ class LocalFiles(msgspec.Struct, frozen=True):
     empty_directories: tuple[str, ...] = ()  # relative paths, like the keys of `files`
     owner: tuple[int, int] = (0, 0)  # of a directory
     mode: int = 0o755
+    is_large: bool = False
+    pack: Callable[[tuple[str, ...], bool], Bundle | str] = lambda *_: "cannot be read"
 
 
 class ProjectInputs(msgspec.Struct, frozen=True):
@@ -45,7 +66,9 @@ class ProjectInputs(msgspec.Struct, frozen=True):
     files: Mapping[str, bytes | None] = {}
     mounted: Mapping[str, LocalFiles | None] = {}
     file_modes: Mapping[str, int] = {}  # the permission bits of the entries in `files`
-    volumes: frozenset[str] = frozenset()  # existing volumes, which stand in for large directories
+    volumes: frozenset[str] = frozenset()  # existing volumes, which stand in for unsendable data
+    imported: frozenset[str] = frozenset()  # those of them that also stand in for a bundle
+    bundles_all: bool = False  # bundle small directories too, whose files would take many mounts
     may_nest_volumes: bool = True  # nodes refuse nested volumes in an application's job
     # active profiles; if this is empty, COMPOSE_PROFILES is used instead
     profiles: tuple[str, ...] = ()

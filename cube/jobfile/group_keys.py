@@ -216,7 +216,8 @@ MOUNT = Section(
         type=Choice(MountType, required=True),
         help="`volume` is persistent storage on the node, `bind` is a host directory, `tmpfs` is "
         "in memory, and `secret` and `config` are single files. `filesystem` is a "
-        "[network volume](volumes.md#network-volumes) or a block device.",
+        "[network volume](volumes.md#network-volumes) or a block device. `files` is a "
+        "[large directory](compose.md#volumes-files-and-secrets) that `cube run` has sent.",
         example='"volume"',
     ),
     Key(
@@ -261,8 +262,8 @@ MOUNT = Section(
         "copy_to",
         type=Text(),
         # Omit the `copy_to` key unless it is set, because older agents reject the key.
-        applies=lambda mount: _is_file(mount) and mount.copy_to,
-        help="`secret`, `config`: the `target` of a volume. The file is copied into that volume, "
+        applies=lambda mount: mount.copy_to,
+        help="`secret`, `config`, `files`: the `target` of a volume. The file is copied into that volume, "
         "where the task can modify it, and is copied again when its value changes.",
         example='""',
         default_note="none",

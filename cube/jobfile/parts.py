@@ -37,6 +37,7 @@ from cube.model.job import (
 )
 from cube.model.parsing import patterns
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
+from cube.model.storage.bundles import VOLUME_PREFIX
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_copy_name, is_file_volume, volume_at
 from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
@@ -160,6 +161,9 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
             table.error("copy_to", "must be the target of a volume that contains this file")
         elif volume.subpath:
             table.error("copy_to", "is not possible for a mount with a subpath")
+        elif mount.type is MountType.FILES:
+            if plain_path(volume.target) != target:
+                table.error("copy_to", "must be the same as target")
         elif is_file_volume(volume) != (plain_path(volume.target) == target):
             rule = (
                 f"the name of a volume ends in {FILE_VOLUME_SUFFIX} if, and only if, it is one file"
@@ -203,10 +207,13 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         type=type_,
         target=reject_kernel_path(table, "target", absolute(table, "target", required=True)),
         source=MOUNT.read(table, "source"),
-        **{key: MOUNT.default(key) for key in (*owner_keys, "copy_to")},
+        **{key: MOUNT.default(key) for key in owner_keys},
+        **({"read_only": True} if type_ is MountType.FILES else {"copy_to": ""}),
         **({"mode": tmpfs_mode(table)} if has_owner else {}),
     )
     mount = MountSpec(**fields)
+    if type_ is MountType.FILES and table.raw("read_only") is False:
+        table.error("read_only", "files are always read-only", "to change them, use copy_to")
     if ".." in mount.source.split("/"):
         table.error("source", "must not contain ..")
     if plain_path(mount.target) == "/":
@@ -243,6 +250,9 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
             f"{shown(mount.source)} is not a name for a volume",
             'a path on the node needs type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
         )
+    elif mount.type is MountType.VOLUME and mount.source.startswith(VOLUME_PREFIX):
+        problem = f"names that begin with {VOLUME_PREFIX} are reserved for the projects' files"
+        table.error("source", problem, "choose another name")
     elif mount.type is MountType.VOLUME and is_copy_name(mount.source):
         problem = (
             f"names that contain {COPY_SEPARATOR} or begin with {STAGING_PREFIX} "

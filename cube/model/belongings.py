@@ -19,6 +19,7 @@ from cube.model.job import JobSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, has_prefix, owners, split_name
+from cube.model.storage.bundles import bundles_in
 from cube.model.storage.stored_values import CERT, FROM_FILES, StoredKind, StoredRef, is_reserved
 from cube.model.storage.volumes import Volume, volumes_of, written_by
 
@@ -246,6 +247,8 @@ def _image_users(state: ClusterState, jobs: Sequence[Job]) -> dict[str, dict[str
     users: dict[str, dict[str, set[str]]] = {}
     for job in jobs:
         for entry in job.versions:
+            for name, digest in bundles_in(entry.spec):
+                users.setdefault(name, {}).setdefault(digest, set()).add(job.name)
             for group in entry.spec.groups.values():
                 own = split_own(group.image)
                 if own is not None and (repository := state.repositories.get(own[0])):

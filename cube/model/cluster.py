@@ -33,6 +33,7 @@ from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.storage.bundles import bundles_in
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.state import NO_STORAGE, Storage
 from cube.model.storage.stored_values import Stored, refs_in_tasks
@@ -230,6 +231,7 @@ class JobVersion(msgspec.Struct, frozen=True):
             own = split_own(image) if digest in digests else None
             if own is not None:
                 yield own[0], digest
+        yield from (bundle for bundle in bundles_in(self.spec) if bundle[1] in digests)
 
 
 class OneOff(msgspec.Struct, frozen=True):

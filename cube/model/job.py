@@ -122,6 +122,7 @@ class MountType(enum.StrEnum):
     SECRET = "secret"  # a single in-memory file; `source` is the secret's name
     CONFIG = "config"
     FILESYSTEM = "filesystem"  # see cube.model.storage.filesystems
+    FILES = "files"  # see cube.model.storage.bundles
 
 
 NETWORK_FS_TYPES = ("nfs", "nfs4", "cifs", "smb3", "ceph")
@@ -209,7 +210,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     - `target`: for a process, just the file's name.
     - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
     - `create`: create the bind directory if it is missing, and keep the slot on that node.
-    - `copy_to`: for a secret or config; see cube.model.storage.copies.
+    - `copy_to`: for a secret, a config or a bundle of files; see cube.model.storage.copies.
     - `options`: comma-separated mount options; for a bind mount, its propagation.
     - `options_secret`: a secret with more options of a file system, such as its password.
     """

@@ -64,6 +64,7 @@ SINCE: dict[str, int] = {
     "JobSpec.confidential": 5,
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
+    "MountType.FILES": 5,
     "NextImage": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
@@ -113,6 +114,7 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
 DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
+BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
 LOOPBACK_LEVEL = 5  # from then on, a job cannot take a loopback port that another job has

@@ -17,9 +17,10 @@ from cube.images.core.blob_placement import COPIES, places, ranked
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RemoveImage
 from cube.model.images.references import digest_in
-from cube.model.images.repository import PushedImage, Repository, split, split_own
+from cube.model.images.repository import PushedImage, Repository, short, split, split_own
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
+from cube.model.storage.bundles import bundles_in, is_bundle_repository
 from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, RepositoryView
@@ -109,6 +110,18 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
                 f"this cluster has only {available}"
             )
     return messages
+
+
+def check_bundles(state: ClusterState, spec: JobSpec) -> None:
+    """Raise Problem if the job mounts a bundle that the caller cannot see in the cluster."""
+    for name, digest in bundles_in(spec):
+        repository = state.repositories.get(name) if is_bundle_repository(name) else None
+        if repository is None or all(image.digest != digest for image in repository.images):
+            raise Problem(
+                "invalid",
+                f"this cluster does not have the files {shown(name)}@{short(digest)}",
+                hint="run the compose file with `cube run`, which sends them",
+            )
 
 
 def _holders(state: ClusterState, image: PushedImage) -> tuple[str, ...]:

@@ -17,9 +17,10 @@ from msgspec.structs import replace
 from cube.jobfile.one_task import BOOK_ID
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
-from cube.model.job import CheckSpec, GroupSpec, Hook, JobSpec
+from cube.model.job import CheckSpec, GroupSpec, Hook, JobSpec, MountSpec, MountType
 from cube.model.middlewares import Middleware
 from cube.model.security.redaction import HIDDEN
+from cube.model.storage.bundles import is_bundle_repository
 
 INLINE_JOBS_MAX = 200  # hiding this many jobs for the first time takes about 20 ms
 V = TypeVar("V")
@@ -49,7 +50,11 @@ class ViewerStates:
             if len(shown) > len(state.jobs):
                 shown = immutables.Map((id_, shown[id_]) for id_ in state.jobs)
             self._known = state.jobs, shown
-        return replace(state, jobs=shown)
+        # Bundles may hold private files, and their digests would confirm a guess about one.
+        images = state.repositories
+        for name in filter(is_bundle_repository, state.repositories):
+            images = images.delete(name)
+        return replace(state, jobs=shown, repositories=images)
 
     def may_be_slow(self, state: ClusterState) -> bool:
         return len(state.jobs) > INLINE_JOBS_MAX and state.jobs is not self._known[0]
@@ -117,7 +122,13 @@ class _Masks:
                 for at, one in enumerate(group.middlewares)
             ),
             docker=docker,
+            mounts=tuple(self._mount(("mounts", name), one) for one in group.mounts),
         )
+
+    def _mount(self, path: _Path, mount: MountSpec) -> MountSpec:
+        if mount.type is not MountType.FILES:
+            return mount
+        return replace(mount, source=self._mask((*path, mount.target), mount.source))
 
     def _check(self, path: _Path, check: CheckSpec) -> CheckSpec:
         return replace(

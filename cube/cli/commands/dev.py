@@ -327,6 +327,9 @@ def _print_drivers(client: Client) -> None:
 
 
 def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
+    from cube.cli.files.bundles import send_bundles
+
+    send_bundles(client, first.to_send)
     store(client, first.name, first.to_store)
     changed = client.submit(first.data, first.content_type, format_=first.format_, origin=FILES)
     advice = advice_translator(client.job(changed.name))

@@ -112,7 +112,7 @@ def _parse(
     files: tuple[ComposeFile, ...], inputs: ProjectInputs, client: Client | None
 ) -> Composed | FilesWanted:
     """Parse the files, and parse them again if the cluster's volumes or applications matter."""
-    from cube.cli.files.volumes import imported_names
+    from cube.cli.files.volumes import with_volumes
     from cube.compose.project import Composed, parse_project
     from cube.model.errors import BadConfig
 
@@ -121,8 +121,12 @@ def _parse(
     except BadConfig:
         if client is None or not inputs.mounted:
             raise
-        inputs = replace(inputs, volumes=imported_names(client))
+        inputs = with_volumes(client, inputs)
         parsed = parse_project(files, inputs)
+    else:
+        if client and isinstance(parsed, Composed) and parsed.to_send:
+            inputs = with_volumes(client, inputs)
+            parsed = parse_project(files, inputs) if inputs.imported else parsed
     if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
         return parse_project(files, replace(inputs, may_nest_volumes=False))
     return parsed

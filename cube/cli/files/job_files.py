@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.exits import NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths, real_path
 from cube.cli.output import note
 
 if TYPE_CHECKING:
     from cube.client.client import Client
-    from cube.compose.preparation import Build, ValueToStore
+    from cube.compose.preparation import Build, BundleToSend, ValueToStore
     from cube.model.job import JobSpec
 
 JOB_BYTES_MAX = 1 << 20  # the same limit that the API enforces
@@ -182,6 +182,7 @@ class ReadJob(NamedTuple):
     builds: tuple[Build, ...] = ()
     has_processes: bool = False
     project: str = ""
+    to_send: tuple[BundleToSend, ...] = ()
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -219,6 +220,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         composed.builds,
         has_processes,
         composed.project,
+        composed.to_send,
     )
 
 
@@ -257,6 +259,8 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
             )
         spec = composed.spec
         print_store_commands(composed.to_store, files.words())
+        for item in composed.to_send:
+            note(clean(f"cube run {files.words()} sends {item.origin} first"))
     else:
         file, data = found[0]
         try:

@@ -7,10 +7,14 @@ import io
 import os
 import tarfile
 import threading
+from collections.abc import Container
+from concurrent.futures import ThreadPoolExecutor
 
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.sessions import ExecOrder, FileOrder
+from cube.model.storage import bundles
+from cube.model.storage.surveys import Present, read_survey
 
 TAR_OVERHEAD_BYTES = 64 << 10
 
@@ -80,3 +84,39 @@ def read_file(client: Client, task: str, path: str, bytes_max: int) -> bytes | N
         if header is not None and header.isreg() and (file := tar.extractfile(header)):
             return file.read()
     raise ValueError(f"{path} is too large, or not a regular file")
+
+
+def survey(
+    client: Client, task: str, directory: str, root: str, names: Container[str]
+) -> dict[str, Present]:
+    """Return those of the `names` in a container's directory that are at or below `root`.
+
+    Raise ValueError if they cannot be read. May also raise ClientError.
+    """
+    path = f"{directory}/{root}".rstrip("/")
+    parent, _, last = path.rpartition("/")
+    argv = ("tar", "-cf", "-", "-C", parent or "/", "--", last)
+    order = ExecOrder(argv=argv, files=FileOrder(action="get", path=path))
+    read, write = os.pipe()
+
+    def listen() -> dict[str, Present]:
+        with open(read, "rb") as pipe:
+            found = read_survey(pipe, root, names, bundles.BYTES_MAX)
+            pipe.read(TAR_OVERHEAD_BYTES)
+            return found
+
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(listen)
+        try:
+            code = run_order(client, task, order, None, write, None)
+        except BrokenPipeError:
+            code = None
+        except ApiProblem as problem:
+            if problem.status == 404:
+                return {}
+            raise
+        finally:
+            os.close(write)
+    if code != 0 or result.exception():
+        raise ValueError(f"cannot read {path}")
+    return result.result()

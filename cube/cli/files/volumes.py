@@ -5,15 +5,23 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from cube.cli.files.stored_values import PendingValue
-from cube.cli.files.task_files import read_file
+from cube.cli.files.task_files import read_file, survey
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
+from cube.compose.hostpaths import TAG_CHARS_MAX, path_name
+from cube.compose.preparation import BundleToSend
+from cube.compose.surroundings import ProjectInputs
 from cube.model.job import JobSpec, MountSpec
 from cube.model.storage import copies
+from cube.model.storage.bundles import bundles_in, repository_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
+from cube.model.storage.surveys import roots_of
 from cube.model.views.tasks import TaskView
 
+CONFLICTS_SHOWN_MAX = 40
 # local files that are copied into a volume, keyed by their names within the volume
 Copies = dict[str, PendingValue]
 
@@ -36,15 +44,39 @@ def volume_names(client: Client, job: str) -> set[str]:
     return names
 
 
-def imported_names(client: Client) -> frozenset[str]:
-    """Return the names of the cluster's volumes, including those that no job has mounted yet."""
-    names: set[str] = set()
+def with_volumes(client: Client, inputs: ProjectInputs) -> ProjectInputs:
+    """Add the names of the cluster's volumes, including those that no job has mounted yet."""
+    names: set[tuple[str, str]] = set()  # each with its name in the engine
+    imported: set[str] = set()
     with contextlib.suppress(ClientError):
-        names.update(one.name for one in (*client.volumes(), *client.volumes(retired=True)))
+        records = (*client.volumes(), *client.volumes(retired=True))
+        names.update((one.name, one.engine_name or one.name) for one in records)
         for node in client.nodes():
             with contextlib.suppress(ApiProblem):
-                names.update(item.reference for item in client.node_volumes(node.name).items)
-    return frozenset(names)
+                items = client.node_volumes(node.name).items
+                names.update((item.reference, item.name) for item in items)
+        # An import makes a copy with a name of its own, but so do a move and a restore.
+        for name in {name for name, engine_name in names if name != engine_name}:
+            job = name.partition(".")[0]
+            is_ours = any(name == path_name(job, path) for path in inputs.mounted)
+            if is_ours and not _has_got_files(client, job, name):
+                imported.add(name)
+    volumes = frozenset(name for name, _ in names)
+    return replace(inputs, volumes=volumes, imported=frozenset(imported))
+
+
+def _has_got_files(client: Client, job: str, volume: str) -> bool:
+    """Return True if `cube run` has sent local files for the volume before."""
+    with contextlib.suppress(ApiProblem):
+        groups = client.job(job).spec.get("groups")
+        for group in groups.values() if isinstance(groups, dict) else ():
+            mounts = group.get("mounts", ())
+            targets = {one["target"].rstrip("/") for one in mounts if one.get("source") == volume}
+            if any(one.get("copy_to") in targets for one in mounts):
+                return True
+    with contextlib.suppress(ApiProblem):
+        return client.registry().has_image(repository_of(job), volume[:TAG_CHARS_MAX])
+    return False
 
 
 def _retired_names(client: Client, job: str) -> set[str]:
@@ -52,16 +84,25 @@ def _retired_names(client: Client, job: str) -> set[str]:
 
 
 def copy_conflicts(
-    client: Client, old: JobSpec | None, new: JobSpec, values: Sequence[PendingValue]
+    client: Client,
+    old: JobSpec | None,
+    new: JobSpec,
+    values: Sequence[PendingValue],
+    to_send: Sequence[BundleToSend] = (),
 ) -> list[str]:
     """Return a warning for each writable file that has changed both locally and in its volume."""
     wanted = _copies_by_volume(new, {item.value.ref: item for item in values})
-    if not wanted:
+    bundled = _bundles_by_volume(new, {item.source: item for item in to_send})
+    # A bundle that the job already copies changes nothing.
+    for volume, item in _bundles_by_volume(old, {one.source: one for one in to_send}).items():
+        if volume in bundled and bundled[volume].source == item.source:
+            del bundled[volume]
+    if not wanted and not bundled:
         return []
     tasks = [task for task in (client.tasks(old.name) if old else ()) if task.state == "running"]
     retired = _retired_names(client, new.name)
     conflicts: list[str] = []
-    for volume, files in wanted.items():
+    for volume in (*wanted, *bundled):
         mounts = {
             name: mount
             for name, group in (old.groups.items() if old else ())
@@ -69,52 +110,96 @@ def copy_conflicts(
             if mount.is_sticky and mount.source == volume
         }
         readers = {task.node_id: task for task in tasks if task.group in mounts}
+        files, bundle = wanted.get(volume, {}), bundled.get(volume)
         try:
             for task in readers.values():
-                conflicts += _conflicts_in(client, task, mounts[task.group], files)
+                conflicts += _conflicts_in(client, task, mounts[task.group], files, bundle)
         except (ClientError, ValueError):
             readers = {}
         if (mounts or volume in retired) and not readers:
-            conflicts += [
-                f"{item.value.origin} has changed here, and may have changed in volume {volume} too: "
-                "checking that takes a running task, an operator's token and a file of at most 4 MiB"
+            # Files that are new to the store may have reached the volume in a bundle.
+            had_bundle = old is not None and any(bundles_in(old))
+            changed = [
+                item.value.origin
                 for item in files.values()
-                if item.stored is not None and item.is_changed
+                if (item.stored is not None or had_bundle) and item.is_changed
             ]
+            if bundle and (mounts or not _is_last_sent(client, bundle)):
+                changed.append(bundle.origin)
+            conflicts += [
+                f"{origin} has changed here, and may have changed in volume {volume} too: "
+                "checking that takes a running task and an operator's token"
+                + ("" if bundle else ", and a file of at most 4 MiB")
+                for origin in changed
+            ]
+    if len(conflicts) > CONFLICTS_SHOWN_MAX:
+        conflicts[CONFLICTS_SHOWN_MAX:] = [f"and {len(conflicts) - CONFLICTS_SHOWN_MAX} more"]
     return conflicts
+
+
+def _is_last_sent(client: Client, item: BundleToSend) -> bool:
+    with contextlib.suppress(ApiProblem):
+        [last] = client.image(f"{item.repository}:{item.tag}").images
+        return last.digest == item.bundle.digest
+    return False
+
+
+def _copied(spec: JobSpec | None) -> Iterator[tuple[MountSpec, MountSpec]]:
+    """Yield each mount that is copied, after the volume that receives it."""
+    for group in spec.groups.values() if spec else ():
+        for mount in group.mounts:
+            if mount.copy_to and (volume := copies.volume_at(mount.copy_to, group.mounts)):
+                yield volume, mount
+
+
+def _bundles_by_volume(
+    spec: JobSpec | None, by_source: Mapping[str, BundleToSend]
+) -> dict[str, BundleToSend]:
+    return {
+        volume.source: by_source[mount.source]
+        for volume, mount in _copied(spec)
+        if mount.source in by_source
+    }
 
 
 def _copies_by_volume(spec: JobSpec, values: Mapping[StoredRef, PendingValue]) -> dict[str, Copies]:
     by_volume: dict[str, Copies] = {}
-    for group in spec.groups.values():
-        for mount in group.mounts:
-            volume = copies.volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
-            if volume and (value := values.get(StoredRef(KIND_OF_MOUNT[mount.type], mount.source))):
-                by_volume.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = (
-                    value
-                )
+    for volume, mount in _copied(spec):
+        kind = KIND_OF_MOUNT.get(mount.type)
+        if kind and (value := values.get(StoredRef(kind, mount.source))):
+            by_volume.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = value
     return by_volume
 
 
 def _conflicts_in(
-    client: Client, task: TaskView, volume: MountSpec, files: Copies
+    client: Client, task: TaskView, volume: MountSpec, files: Copies, item: BundleToSend | None
 ) -> Iterator[str]:
     directory = copies.directory_in_task(volume)
     manifest = read_file(
         client, task.id, f"{directory}/{copies.MANIFEST}", copies.MANIFEST_BYTES_MAX
     )
-    base = copies.parse_manifest(manifest)
-    for name, item in files.items():
-        wanted = copies.digest_of(item.value.data)
-        if base.get(name) == wanted:
-            continue
+    base = {name: copies.mark_in(text) for name, text in copies.parse_manifest(manifest).items()}
+    origins = {name: one.value.origin for name, one in files.items()}
+    wanted = {name: copies.digest_of(one.value.data) for name, one in files.items()}
+    if item is not None:
+        listing = item.bundle.listing
+        for entry in copies.entries_in(volume, volume.target, listing):
+            wanted[entry.name] = copies.mark_of(entry)
+            origins[entry.name] = item.origin + ("" if listing.is_file else f"/{entry.name}")
+    changed = {
+        name for name, mark in wanted.items() if mark not in (base.get(name), copies.DIRECTORY_MARK)
+    }
+    present: dict[str, str] = {}
+    for name in changed if item is None else ():
         data = read_file(client, task.id, f"{directory}/{name}", copies.FILE_BYTES_MAX)
-        present = None if data is None else copies.digest_of(data)
-        if (
-            present
-            and copies.copy_step(base.get(name), present, wanted) is copies.CopyStep.CONFLICT
-        ):
+        present |= {} if data is None else {name: copies.digest_of(data)}
+    for root in () if item is None else roots_of(changed):
+        found = survey(client, task.id, directory, root, changed)
+        present |= {name: one.mark for name, one in found.items() if not one.is_link}
+    for name, mark in sorted(present.items()):
+        step = copies.copy_step(base.get(name), mark, wanted[name])
+        if step is copies.CopyStep.CONFLICT and mark not in ("", copies.DIRECTORY_MARK):
             yield (
-                f"{item.value.origin} has changed both here and in {task.name}; the task's version would "
-                f"be moved to {directory}/{copies.backup_name(name, present)}"
+                f"{origins[name]} has changed both here and in {task.name}; the task's version would "
+                f"be moved to {directory}/{copies.backup_name(name, mark)}"
             )

@@ -83,7 +83,8 @@ class Progress:
     On a terminal it updates a single line. Otherwise it prints one line per layer.
     """
 
-    def __init__(self, image: str, layers: int = 0) -> None:
+    def __init__(self, image: str, layers: int = 0, unit: str = "layer") -> None:
+        self._unit = unit
         self._image, self._layers, self._total_bytes = image, layers, 0
         self._is_terminal = sys.stderr.isatty()
         self._last = ""
@@ -105,7 +106,7 @@ class Progress:
         self._done = done
         size = format_size(passed.sent_bytes)
         of = f"of {format_size(self._total_bytes)}" if self._total_bytes else "sent"
-        text = f"{self._image}  {done} of {plural(self._layers, 'layer')}, {size} {of}"
+        text = f"{self._image}  {done} of {plural(self._layers, self._unit)}, {size} {of}"
         if not self._is_terminal:
             note(f"  {text}")
         elif text != self._last:

@@ -47,6 +47,7 @@ from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
 from cube.drivers.docker.stopping import ContainerStopper
 from cube.drivers.docker.storage import contents, volumes
+from cube.drivers.docker.storage.bundles import Bundles, has_bundles
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.drivers.docker.storage.file_mounts import FileMounts
 from cube.drivers.docker.storage.files import open_files
@@ -166,7 +167,9 @@ class DockerDriver:
         self._on_doubt: Callable[[], None] = lambda: None
         self._ghosts: set[Identity] = set()  # as of the last call of _expose_ghosts()
         self._footprints = Footprints("", "")  # replaced once the engine's address is known
-        self._file_mounts = FileMounts(self._labels, self._files)
+        self._file_mounts = FileMounts(
+            self._labels, self._files, Bundles(node_id, registry, boot_id())
+        )
         self._mesh = mesh.MeshMaker()
 
     def permit(self, allow: tuple[str, ...]) -> None:
@@ -344,6 +347,8 @@ class DockerDriver:
         # do this after the pull, so that a bad image does not leave a volume behind
         if launch.volume_claims:
             await self._engine.call(partial(volumes.claim, node_labels=self._labels, launch=launch))
+        if has_bundles(launch):
+            await self._file_mounts.unpack(self._engine, launch, await self._images.name_of(launch))
         # Do this last, because an unused network could be removed during a long pull.
         if network_names(launch):
             await self._engine.call(partial(networks.make, launch=launch))
@@ -513,6 +518,7 @@ class DockerDriver:
                 self._rescan_soon()
                 raise
             self._files.remove(task_id)
+            await self._file_mounts.bundles.release(self._engine, task_id)
             self._guards.release(task_id)
             self._commands.forget(task_id)
             self._confinement.forget(task_id)
@@ -527,6 +533,7 @@ class DockerDriver:
     async def remove_kept(self) -> None:
         """Delete all unused networks and the logs of removed tasks. Called when retiring the node."""
         await self._engine.call(partial(containers.remove_kept, node_labels=self._labels))
+        await self._file_mounts.bundles.sweep(self._engine)
         await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
 
     async def reap(self, removed: Set[NodeId]) -> int:

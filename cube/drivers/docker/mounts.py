@@ -120,8 +120,8 @@ def _mount(mount: MountSpec, launch: Launch, node_labels: NodeLabels) -> Raw:
             body["TmpfsOptions"] = {"SizeBytes": mount.size_bytes}
         case MountType.TMPFS:
             pass
-        case MountType.SECRET | MountType.CONFIG:
-            raise AssertionError("a launch has these as files, not as mounts")
+        case MountType.SECRET | MountType.CONFIG | MountType.FILES:
+            raise AssertionError("FileMounts replaces these with bind mounts")
     return body
 
 

@@ -17,7 +17,7 @@ from cube.drivers.docker.mounts import mount_fields
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
-from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions
+from cube.model.job import PIDS_MAX, PIDS_UNLIMITED, UNMASKED_PATHS, DockerOptions, MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
@@ -44,6 +44,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
     check_volume_paths(*(mount.target for mount in launch.mounts if mount.is_engine_volume))
+    check_volume_paths(*(mount.target for mount in launch.mounts if mount.type is MountType.FILES))
     check_volume_paths(*launch.docker.volumes)
     missing = allowed.missing_privileges(
         allowed.required_privileges(launch.docker, launch.mounts), ",".join(allow)

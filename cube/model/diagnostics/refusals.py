@@ -69,6 +69,7 @@ NODE_ERRORS = frozenset(
         "mount_missing",
         "network_missing",
         "no_driver",
+        "no_room_for_files",
         "not_allowed",
         "registry_off",
     }

@@ -17,6 +17,7 @@ from cube.model.network.ingress import sites_of
 from cube.model.network.service_names import split
 from cube.model.security.apps import ANY_PORTS, NODE_IMAGES, NameKind
 from cube.model.security.privileges import required_privileges, required_process_privileges
+from cube.model.storage.bundles import bundles_in
 from cube.model.storage.stored_values import refs_of
 
 # The default job priority. A higher priority needs a grant, because it preempts other jobs' tasks.
@@ -51,6 +52,7 @@ def names_in(spec: JobSpec) -> tuple[str, ...]:
     The result includes the job's own name, and every image that could be in the cluster's registry.
     """
     names = {NameKind.JOB.of(spec.name)}
+    names.update(NameKind.IMAGE.of(name) for name, _ in bundles_in(spec))
     names.update(NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec))
     names.update(NameKind.SITE.of(str(site)) for site in sites_of(spec))
     if spec.priority > PRIORITY_MAX:

@@ -1,4 +1,4 @@
-"""Secrets and configs that are copied into a volume, where the task may change them.
+"""Secrets, configs and bundles that are copied into a volume, where the task may change them.
 
 This is how a writable `./dir` or `./file` mount in a Compose file reaches a node. The copy is
 written to the volume that is mounted at `copy_to`. If `copy_to` is the file's own target, the
@@ -6,19 +6,23 @@ volume holds only that file.
 
 Before each start, the driver does a three-way comparison of the job's file, the file in the volume,
 and the *base*. The base is the content that the driver last copied. `cube run` does the same
-comparison so that it can ask the user about conflicts. A manifest in the volume holds the digests
-of the bases. Tasks can modify the manifest, so it is untrusted.
+comparison so that it can ask the user about conflicts. A manifest in the volume holds the *mark*
+of each base, which for a file is its digest. Tasks can modify the manifest, so it is untrusted.
 """
 
 from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Iterable
+import itertools
+import os
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from cube.model.job import MOUNTS_MAX, GroupSpec, MountSpec, MountType
+from cube.model.job import GroupSpec, MountSpec, MountType
+from cube.model.storage import bundles
+from cube.model.storage.bundles import Entry, EntryKind, Listing
 from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
@@ -31,8 +35,9 @@ SINGLE_FILE = "file"  # name of the only file in a single-file volume
 # them as in use.
 FILE_VOLUMES = "/run/cube-files"
 MANIFEST = ".cube-copies"
-MANIFEST_BYTES_MAX = 256 << 10
-FILE_BYTES_MAX = 4 << 20  # a file that has grown beyond this size is never replaced
+MANIFEST_BYTES_MAX = bundles.LISTING_BYTES_MAX
+FILE_BYTES_MAX = 4 << 20  # a secret or config that has grown beyond this size is never replaced
+DIRECTORY_MARK = "/"
 
 
 class CopyStep(enum.Enum):
@@ -106,17 +111,52 @@ def digest_of(data: bytes) -> str:
 
 def backup_name(name: str, digest: str) -> str:
     """Return the backup name for a task's copy of a file, used when there is a conflict."""
-    return f"{name}.cube-saved-{digest[:8]}"
+    parent, slash, last = name.rpartition("/")
+    suffix = f".cube-saved-{digest[:8]}"
+    stem = os.fsdecode(os.fsencode(last)[: bundles.PART_BYTES_MAX - len(suffix)])
+    return f"{parent}{slash}{stem}{suffix}"
+
+
+def link_mark(target: str) -> str:
+    return digest_of(b"\0link\0" + os.fsencode(target))
+
+
+def mark_of(entry: Entry) -> str:
+    """Return the text that identifies the contents of a file, directory or link."""
+    if entry.kind is EntryKind.DIRECTORY:
+        return DIRECTORY_MARK
+    return entry.digest or link_mark(entry.target)
+
+
+def record_of(entry: Entry) -> str:
+    """Return the manifest's record of a bundle's entry, which is its mark and a file's mode."""
+    return mark_of(entry) + (f":{entry.mode:o}" if entry.kind is EntryKind.FILE else "")
+
+
+def mark_in(record: str | None) -> str | None:
+    return record.partition(":")[0] if record else None
+
+
+def entries_in(volume: MountSpec, target: str, listing: Listing) -> list[Entry]:
+    """Return the entries of a bundle that is copied to `target`, by their names in the volume."""
+    if listing.is_file:
+        return [msgspec.structs.replace(listing.entries[0], name=name_in(volume, target))]
+    return list(listing.entries)
+
+
+def encode_manifest(records: Mapping[str, str]) -> bytes:
+    return msgspec.json.encode({bundles.escape(name): text for name, text in records.items()})
 
 
 def parse_manifest(data: bytes | None) -> dict[str, str]:
-    """Return the manifest's digests by file name, ignoring names that point outside the volume."""
+    """Return the manifest's records by file name, ignoring names that point outside the volume."""
     try:
         digests = msgspec.json.decode(data or b"{}", type=dict[str, str])
     except (msgspec.MsgspecError, ValueError):
         return {}
+    names = ((bundles.unescape(name), record) for name, record in digests.items())
     return {
-        name: digest
-        for name, digest in list(digests.items())[:MOUNTS_MAX]
-        if name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
+        name: record
+        for name, record in itertools.islice(names, bundles.ENTRIES_MAX)
+        if bundles.is_inner_name(name)
     }

@@ -242,6 +242,8 @@ def _storage(mount: MountSpec | None) -> str:
     if mount is None:
         return "no mount"
     kinds = {MountType.TMPFS: "a tmpfs", MountType.BIND: "the node's directory"}
+    if mount.type is MountType.FILES:
+        return "the project's files"
     location = location_options(mount.options)
     source = f"{mount.source}/{mount.subpath}" if mount.subpath else mount.source
     return " ".join([kinds.get(mount.type, mount.type.value), source, *location]).rstrip()

@@ -17,6 +17,7 @@ from cube.statemachine.handlers import (
     images,
     network,
     one_offs,
+    repositories,
     runs,
     sites,
     standby_options,
@@ -119,6 +120,7 @@ def _new_version(
         job = deployments.add_version(draft, job, wanted, may_restore_groups=may_restore_groups)
     draft.put_job(runs.sync_schedule(draft, before, job), kind)
     follow_spec(draft, job)
+    repositories.remove_old_bundles(draft, job.name)
     return JobAccepted(job.id, job.name, job.version, changed=True, created=False)
 
 

@@ -163,6 +163,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
         expected = newest.version if expected is None else expected
+    await call.find(images.check_bundles, spec)
     resolved = await tags.ask(call, spec, same)
     body = commands.SubmitJob(
         spec=spec,

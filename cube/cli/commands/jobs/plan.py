@@ -256,7 +256,10 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
 
     def shown(mount: dict[str, object]) -> str:
         is_read_only = mount.get("read_only") and not mount.get("copy_to")
-        what = f"{mount.get('type')} {mount.get('source', '')}".rstrip()
+        source = str(mount.get("source", ""))
+        if mount.get("type") == "files":
+            source = source.rpartition(":")[2][:12]
+        what = f"{mount.get('type')} {source}".rstrip()
         return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
 
     removed = [ChangeView(change.path, shown(item), None) for item in old if item not in new]

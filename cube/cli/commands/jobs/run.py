@@ -148,6 +148,10 @@ def _prepare(
         from cube.cli.images.build import ensure_images
 
         ensure_images(settings, files, read.builds, is_built=new.is_built)
+    if read.to_send:
+        from cube.cli.files.bundles import send_bundles
+
+        send_bundles(settings.client, read.to_send)
     return adopt
 
 

@@ -27,7 +27,7 @@ from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
 if TYPE_CHECKING:
-    from cube.compose.preparation import ValueToStore
+    from cube.compose.preparation import BundleToSend, ValueToStore
     from cube.model.job import JobSpec
 
 GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
@@ -55,6 +55,7 @@ class Submission(NamedTuple):
     to_store: tuple[ValueToStore, ...] = ()
     is_built: bool = False
     project: str = ""
+    to_send: tuple[BundleToSend, ...] = ()
 
 
 def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
@@ -67,6 +68,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         to_store=read.to_store,
         is_built=is_built,
         project=read.project,
+        to_send=read.to_send,
     )
 
 
@@ -115,8 +117,9 @@ def review(client: Client, new: Submission) -> Review:
     job, mistaken = found.job, found.signs_of_other_job
     local = tuple(overwritten(str(tree.get("name")), values))
     # Even if there is no such job, a removed job with this name may have left volumes.
-    if values and (spec := _spec_of(tree)):
-        local += tuple(copy_conflicts(client, _spec_of(job.spec) if job else None, spec, values))
+    if (values or new.to_send) and (spec := _spec_of(tree)):
+        old = _spec_of(job.spec) if job else None
+        local += tuple(copy_conflicts(client, old, spec, values, new.to_send))
     if job is None:
         return Review(
             0, values, Loss("replace these values", local) if local else None, found.takeover

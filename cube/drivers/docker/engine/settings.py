@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
 import msgspec
 
 from cube.drivers.process.host import read_text
+from cube.model.images.repository import PushedImage
 
 CONTAINERS_GROUP = "cube.slice"  # parent cgroup of containers on cgroup v2
 PIDS_DEFAULT = 32_768  # the most that thread-hungry servers such as Cassandra ask for
@@ -52,9 +53,11 @@ class OwnRegistry:
     `address` returns the registry's address, or "" if there is no registry. It is a loopback
     address, so the engine does not require TLS. `repository_of` maps an image and a digest to a
     repository name (see ClusterState.repository_of). `password` lets the engine read every image in
-    the registry.
+    the registry. `image_at` looks up a repository and a digest, and `read` streams a blob.
     """
 
     address: Callable[[], str] = lambda: ""
     repository_of: Callable[[str, str], str] = lambda image, digest: ""
     password: str = field(default="", repr=False)
+    image_at: Callable[[str, str], PushedImage | None] = lambda repository, digest: None
+    read: Callable[[str], AsyncIterator[bytes]] | None = None

@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import logging
-import posixpath
 import secrets
 import tarfile
-import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+import docker.errors
 import msgspec
 import requests
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import NodeLabels
 from cube.drivers.docker.storage.files import DIRECTORY, stat_path
-from cube.drivers.docker.storage.scratch import UNREADABLE, Entry, read_entry, scratch_container
+from cube.drivers.docker.storage.scratch import read_entry, scratch_container
+from cube.drivers.docker.storage.tar_writing import Member, Pieces, archive_of
 from cube.drivers.task_files import Owner
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch, LaunchCopy, LaunchFile
+from cube.model.storage import bundles
+from cube.model.storage.bundles import Entry, EntryKind, Listing
 from cube.model.storage.copies import (
+    DIRECTORY_MARK,
     FILE_BYTES_MAX,
     MANIFEST,
     MANIFEST_BYTES_MAX,
@@ -34,85 +39,138 @@ from cube.model.storage.copies import (
     copy_step,
     digest_of,
     directory_in_task,
+    encode_manifest,
+    entries_in,
     has_own_owner,
     is_file_volume,
+    mark_in,
+    mark_of,
     name_in,
     parse_manifest,
+    record_of,
     volume_at,
 )
 from cube.model.storage.operations import Contents
+from cube.model.storage.surveys import Present, parents_of, read_survey, roots_of
 
 log = logging.getLogger(__name__)
 
 LABEL_SINGLE_FILE = "cube.single_file"
 DELETE_TIMEOUT_S = 10
+DELETED_AT_ONCE_MAX = 1_000  # keeps the arguments of `rm` within the kernel's limit
+PIECE_BYTES = 1 << 20
+
+
+class OpenBundle(NamedTuple):
+    """A bundle whose files `read` returns. It must be called in the listing's order."""
+
+    listing: Listing
+    read: Callable[[Entry], Iterable[bytes]]
+
+
+class _Wanted(NamedTuple):
+    """An entry that the job puts into a volume, with its record for the manifest."""
+
+    entry: Entry
+    record: str
+    owner: Owner
+    read: Callable[[], Iterable[bytes]]
+    is_bundled: bool = False
 
 
 def copy_files(
-    client: Client, node_labels: NodeLabels, launch: Launch, image: str, owner: Owner
+    client: Client,
+    node_labels: NodeLabels,
+    launch: Launch,
+    image: str,
+    owner: Owner,
+    open_bundle: Callable[[str], OpenBundle] | None = None,
+    lane: str = "",
 ) -> Launch:
     """Copy the task's files into its volumes, and return the launch spec to pass to the engine.
 
-    May raise DriverFailed.
+    `open_bundle` takes the source of a mount. `lane` replaces the node's id as the owner of the
+    scratch containers. May raise DriverFailed.
     """
     by_volume: dict[MountSpec | None, list[LaunchFile]] = {}
     for file in launch.files:
         if file.copy_to:
             by_volume.setdefault(volume_at(file.copy_to, launch.mounts), []).append(file)
+    bundled = {volume_at(one.copy_to, launch.mounts): one for one in launch.mounts if one.copy_to}
     mounts: list[MountSpec] = []
-    for mount in launch.mounts:
+    for mount in (one for one in launch.mounts if not one.copy_to):
         copy = launch.copy_of(mount.source)
-        volume = _Volume(client, node_labels, launch.node_id, image, mount, copy, owner)
+        volume = _Volume(client, node_labels, lane or launch.node_id, image, mount, copy, owner)
         if has_own_owner(mount):
             volume.set_owner()
-        if mount in by_volume:
-            volume.update({name_in(mount, file.target): file for file in by_volume[mount]})
+        wanted = [_stored_file(mount, file, owner) for file in by_volume.get(mount, ())]
+        if mount in bundled:
+            assert open_bundle is not None
+            bundle = open_bundle(bundled[mount].source)
+            volume.update([*_bundled(mount, bundle, owner), *wanted], bundle.listing.mode)
+        elif wanted:
+            volume.update(wanted)
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
     files = tuple(file for file in launch.files if not file.copy_to)
     return msgspec.structs.replace(launch, mounts=tuple(mounts), files=files)
 
 
+def _stored_file(volume: MountSpec, file: LaunchFile, owner: Owner) -> _Wanted:
+    digest = digest_of(file.data)
+    entry = Entry(name_in(volume, file.target), EntryKind.FILE, file.mode, len(file.data), digest)
+    uid = owner[0] if file.uid is None else file.uid
+    gid = owner[1] if file.gid is None else file.gid
+    return _Wanted(entry, digest, (uid, gid), lambda: [file.data])
+
+
+def _bundled(volume: MountSpec, bundle: OpenBundle, owner: Owner) -> Iterator[_Wanted]:
+    # A link in a single-file volume would expose the host. See FILE_VOLUME_SUFFIX.
+    if bundle.listing.is_file != is_file_volume(volume):
+        message = f"only one of volume {volume.source} and its files is a single file"
+        raise DriverFailed("not_allowed", message, transient=False)
+    named = entries_in(volume, volume.target, bundle.listing)
+    for entry, original in zip(named, bundle.listing.entries, strict=True):
+        if entry.name != MANIFEST:
+            writable = msgspec.structs.replace(entry, mode=entry.mode | 0o200)
+            read = functools.partial(bundle.read, original)
+            yield _Wanted(writable, record_of(entry), owner, read, is_bundled=True)
+
+
 class _Session:
-    """Access to one volume through a scratch container. Writes are collected until flush()."""
+    """Access to one volume through a scratch container."""
 
     def __init__(self, client: Client, container_id: str, mount_point: str) -> None:
         self._client, self.id, self._root = client, container_id, mount_point
-        self._buffer = io.BytesIO()
-        self._tar = tarfile.TarFile(fileobj=self._buffer, mode="w")
 
     def mode(self, name: str) -> int:
         """Return Go's FileMode for a path in the volume, or 0 if the path does not exist."""
-        return stat_path(self._client, self.id, posixpath.normpath(f"{self._root}/{name}"))[0]
+        return stat_path(self._client, self.id, f"{self._root}/{name}".rstrip("/"))[0]
 
-    def read(self, name: str, bytes_max: int = FILE_BYTES_MAX) -> Entry | None:
-        """Return the entry at a path, or None if it is missing.
+    def survey(self, names: Collection[str], bytes_max: int) -> dict[str, Present]:
+        """Return those of the names, and of the directories above them, that exist."""
+        found: dict[str, Present] = {}
+        wanted = {*names, *(parent for name in names for parent in parents_of(name))}
+        for root in roots_of(names):
+            if self._has_parents(root, found):
+                path = f"{self._root}/{root}".rstrip("/")
+                with contextlib.suppress(docker.errors.NotFound):
+                    pieces, _ = self._client.get_archive(self.id, path, chunk_size=PIECE_BYTES)
+                    with contextlib.closing(pieces):
+                        archive = io.BufferedReader(Pieces(pieces))
+                        found |= read_survey(archive, root, wanted, bytes_max)
+        return found
 
-        Return UNREADABLE if one of its parents is a link or a file.
-        """
-        for directory in _parents(name):
-            mode = self.mode(directory)
-            if not mode:
-                return None
-            if not mode & DIRECTORY:
-                return UNREADABLE
-        return read_entry(self._client, self.id, f"{self._root}/{name}", bytes_max)
+    def _has_parents(self, name: str, found: dict[str, Present]) -> bool:
+        """Return True if all directories above a name exist, and add what is there to `found`."""
+        for parent in parents_of(name):
+            if parent not in found and (mode := self.mode(parent)):
+                found[parent] = Present(DIRECTORY_MARK if mode & DIRECTORY else "")
+            if parent not in found or found[parent].mark != DIRECTORY_MARK:
+                return False
+        return True
 
-    def add(self, name: str, data: bytes | None, mode: int, owner: Owner) -> None:
-        """Write a file, or a directory if `data` is None."""
-        header = tarfile.TarInfo(posixpath.normpath(f"{self._root}/{name}").lstrip("/"))
-        header.type = tarfile.DIRTYPE if data is None else tarfile.REGTYPE
-        header.size, header.mode, header.mtime = len(data or b""), mode & 0o777, int(time.time())
-        header.uid, header.gid = owner
-        self._tar.addfile(header, io.BytesIO(data or b""))
-
-    def flush(self) -> None:
-        self._tar.close()
-        self._client.put_archive(self.id, "/", self._buffer.getvalue())
-
-
-def _parents(name: str) -> list[str]:
-    parts = name.split("/")
-    return ["/".join(parts[:end]) for end in range(1, len(parts))]
+    def write(self, members: Iterable[Member]) -> None:
+        self._client.put_archive(self.id, "/", archive_of(self._root, members))
 
 
 @dataclass
@@ -143,79 +201,126 @@ class _Volume:
             if root is not None and root.is_empty_directory and not root.header.uid:
                 given = self.mount.uid or 0, self.mount.gid or 0
                 owner = given if self.owner[0] in (0, given[0]) else self.owner
-                session.add(".", None, self.mount.mode or root.header.mode, owner)
-                session.flush()
+                mode = self.mount.mode or root.header.mode
+                session.write([Member("", tarfile.DIRTYPE, mode, owner)])
 
-    def update(self, files: Mapping[str, LaunchFile]) -> None:
-        """Synchronize the volume with these files, which are keyed by their names in the volume."""
-        wanted = {name: digest_of(file.data) for name, file in files.items()}
+    def update(self, files: Sequence[_Wanted], top_mode: int = 0) -> None:
+        """Synchronize the volume with these files. A new volume gets `top_mode`, if it is set."""
+        records = {file.entry.name: file.record for file in files}
+        has_bundle = bool(top_mode)
+        bytes_max = bundles.BYTES_MAX if has_bundle else FILE_BYTES_MAX
         with self._session() as session:
-            manifest = session.read(MANIFEST, MANIFEST_BYTES_MAX)
+            path = f"{self.mount_point}/{MANIFEST}"
+            manifest = read_entry(self.client, session.id, path, MANIFEST_BYTES_MAX)
             base = parse_manifest(None if manifest is None else manifest.data)
-            if base == wanted:
+            if base == records:
                 return
-            # Never run the image's programs on a single-file volume. See FILE_VOLUME_SUFFIX.
-            dropped = () if is_file_volume(self.mount) else sorted(base.keys() - wanted.keys())
-            obsolete = [name for name in dropped if _is_obsolete(session.read(name), base[name])]
-        if obsolete:
-            self._delete(obsolete)  # delete first, because a directory may replace a file
+            obsolete = self._obsolete(session, base, records)
+        # Delete first, because a directory may replace a file.
+        self._delete(["rm", "-f"], [name for name in obsolete if base[name] != DIRECTORY_MARK])
+        self._delete(["rmdir"], [name for name in obsolete if base[name] == DIRECTORY_MARK])
         with self._session() as session:
-            if manifest is None and self.owner != (0, 0):
-                session.add(".", None, session.mode("."), self.owner)
-            for name in obsolete:
-                # The file is still there if the image has no `rm`, so empty it instead.
-                if _is_obsolete(session.read(name), base[name]):
-                    session.add(name, b"", 0o644, self.owner)
-            copied = dict(wanted)
-            for name, file in files.items():
-                if base.get(name) != wanted[name] and not self._copy(session, name, file, base):
+            members: list[Member] = []
+            if manifest is None and (top_mode or self.owner != (0, 0)):
+                mode = top_mode | 0o700 if top_mode else session.mode("")
+                members.append(Member("", tarfile.DIRTYPE, mode, self.owner))
+            # A file is still there if the image has no `rm`, so empty it instead.
+            members += [
+                Member(name, tarfile.REGTYPE, 0o644, self.owner)
+                for name in (self._obsolete(session, base, records) if obsolete else ())
+                if base[name] != DIRECTORY_MARK
+            ]
+            changed = [file for file in files if base.get(file.entry.name) != file.record]
+            present = session.survey([file.entry.name for file in changed], bytes_max)
+            for file in changed:
+                name = file.entry.name
+                steps = self._copy(file, base.get(name), present)
+                if steps is None:
                     log.warning("copy_skipped volume=%s file=%r", self.mount.source, name)
-                    # Record the old digest, so that the copy is retried the next time the task
-                    # starts.
-                    copied[name] = base.get(name, "")
-            session.add(MANIFEST, msgspec.json.encode(copied), 0o600, (0, 0))
-            session.flush()
+                    # Keep the old record, so that the copy is retried the next time the task starts.
+                    records[name] = base.get(name, "")
+                members += steps or ()
+            data = encode_manifest(records)
+            last = Member(MANIFEST, tarfile.REGTYPE, 0o600, (0, 0), len(data), lambda: [data])
+            session.write([*members, last])
+
+    def _obsolete(
+        self, session: _Session, base: Mapping[str, str], records: Mapping[str, str]
+    ) -> list[str]:
+        """Return the entries that the job has dropped and no task has changed, innermost first."""
+        # Never run the image's programs on a single-file volume. See FILE_VOLUME_SUFFIX.
+        if is_file_volume(self.mount):
+            return []
+        dropped = {
+            name
+            for name, record in base.items()
+            if name not in records
+            or (record == DIRECTORY_MARK) != (records[name] == DIRECTORY_MARK)
+        }
+        present = session.survey(dropped, bundles.BYTES_MAX)
+        unchanged = (
+            one for one in dropped & present.keys() if present[one].mark == mark_in(base[one])
+        )
+        return sorted(unchanged, reverse=True)
 
     def _copy(
-        self, session: _Session, name: str, file: LaunchFile, base: Mapping[str, str]
-    ) -> bool:
-        """Write one file. Return False if the existing entry at its path cannot be backed up."""
-        present = session.read(name)
-        if present is None or present.is_empty_directory:
-            for directory in _parents(name):
-                if not session.mode(directory):
-                    session.add(directory, None, 0o755, self.owner)
-            uid = self.owner[0] if file.uid is None else file.uid
-            gid = self.owner[1] if file.gid is None else file.gid
-            session.add(name, file.data, file.mode, (uid, gid))
-            return True
-        if present.data is None:
-            return False
-        digest = digest_of(present.data)
-        step = copy_step(base.get(name), digest, digest_of(file.data))
+        self, file: _Wanted, base: str | None, found: dict[str, Present]
+    ) -> list[Member] | None:
+        """Return the members that write one entry, and add new directories to `found`.
+
+        Return None if something is in the way that cannot be backed up.
+        """
+        entry, name, members = file.entry, file.entry.name, []
+        for parent in parents_of(name):
+            if parent not in found:
+                found[parent] = Present(DIRECTORY_MARK)
+                members.append(Member(parent, tarfile.DIRTYPE, 0o755, self.owner))
+            elif found[parent].mark != DIRECTORY_MARK:
+                return None
+        present, mark = found.get(name), mark_of(entry)
+        written = Member.of(entry, file.owner, file.read)
+        if mark == DIRECTORY_MARK:
+            if present is None:
+                found[name] = Present(mark)
+                return [*members, written]
+            return [] if present.mark == mark else None
+        if present is None or (present.mark == DIRECTORY_MARK and not present.has_children):
+            return [*members, written]
+        step = copy_step(mark_in(base), present.mark, mark)
+        is_blocked = present.mark in ("", DIRECTORY_MARK) or (
+            present.is_link and step is CopyStep.CONFLICT
+        )
+        if is_blocked:
+            return None
         if step is CopyStep.CONFLICT:
-            backup = backup_name(name, digest)
+            backup = backup_name(name, present.mark)
             log.warning("copy_conflict volume=%s file=%r saved=%r", self.mount.source, name, backup)
             # Make the backup readable only by root. Otherwise a web server would serve the source
             # of wp-config.php.cube-saved-….
-            session.add(backup, present.data, 0o600, (0, 0))
-        if step is not CopyStep.KEEP:
-            # Keep the owner and mode that the task gave the file, as an in-place edit would.
-            header = present.header
-            session.add(
-                name, file.data, header.mode | (file.mode & 0o111), (header.uid, header.gid)
-            )
-        return True
+            members.append(Member(backup, tarfile.LNKTYPE, 0o600, (0, 0), target=name))
+        has_new_mode = file.is_bundled and (base or "").partition(":")[2] not in (
+            "",
+            file.record.partition(":")[2],
+        )
+        if step is CopyStep.KEEP and not (has_new_mode and present.mark == mark):
+            return []
+        if has_new_mode or present.is_link:
+            return [*members, written._replace(owner=present.owner)]
+        # Keep the owner and mode that the task gave the file, as an in-place edit would.
+        mode = present.mode | (entry.mode & 0o111)
+        return [*members, written._replace(mode=mode, owner=present.owner)]
 
-    def _delete(self, names: Sequence[str]) -> None:
-        """Delete files with the image's own `rm`, because the engine's API cannot delete files."""
-        command = ["rm", "-f", *(f"{self.mount_point}/{name}" for name in names)]
-        with self._container(command) as scratch:
-            try:
-                self.client.start(scratch)
-                self.client.wait(scratch, timeout=DELETE_TIMEOUT_S)
-            except requests.RequestException as error:  # includes the engine's API errors
-                log.warning("copies_only_emptied volume=%s error=%s", self.mount.source, error)
+    def _delete(self, program: Sequence[str], names: Sequence[str]) -> None:
+        """Delete entries with the image's own program, because the engine's API cannot."""
+        for first in range(0, len(names), DELETED_AT_ONCE_MAX):
+            some = names[first : first + DELETED_AT_ONCE_MAX]
+            with self._container([*program, *(f"{self.mount_point}/{n}" for n in some)]) as scratch:
+                try:
+                    self.client.start(scratch)
+                    self.client.wait(scratch, timeout=DELETE_TIMEOUT_S)
+                except requests.RequestException as error:  # includes the engine's API errors
+                    log.warning("copies_only_emptied volume=%s error=%s", self.mount.source, error)
+                    return
 
     @contextlib.contextmanager
     def _session(self) -> Iterator[_Session]:
@@ -240,7 +345,7 @@ class _Volume:
         Raise DriverFailed if the volume is not a single-file volume.
         """
         with self._session() as session:
-            entry = session.read(SINGLE_FILE, 0)
+            entry = read_entry(self.client, session.id, f"{self.mount_point}/{SINGLE_FILE}", 0)
         volume = self.client.inspect_volume(self.copy.engine_name)
         # A copy that Cube filled has no such label, but no job can mount it under another name.
         is_filled = self.copy.must_exist and self.copy.engine_name != self.mount.source
@@ -256,9 +361,3 @@ class _Volume:
             MountSpec(MountType.BIND, self.mount.target, path, read_only=self.mount.read_only),
             MountSpec(MountType.VOLUME, aside, self.mount.source, read_only=True),
         ]
-
-
-def _is_obsolete(present: Entry | None, base: str) -> bool:
-    """Return True if a file that was dropped from the job should be deleted from the volume."""
-    digest = None if present is None or present.data is None else digest_of(present.data)
-    return copy_step(base, digest, None) is CopyStep.DELETE

@@ -18,6 +18,7 @@ from cube.drivers.docker.mounts import (
     with_secret_options,
     without_missing_time_zone,
 )
+from cube.drivers.docker.storage.bundles import Bundles, has_bundles
 from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
@@ -26,6 +27,7 @@ from cube.drivers.docker.storage.volumes import check_copies
 from cube.drivers.task_files import TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
+from cube.model.storage.bundles import Listing
 from cube.model.storage.copies import has_own_owner, is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
@@ -36,7 +38,8 @@ CHECKED_CACHED_MAX = 256
 class FileMounts:
     """A provider of secret and config files for a node's containers."""
 
-    def __init__(self, node_labels: NodeLabels, files: TaskFiles) -> None:
+    def __init__(self, node_labels: NodeLabels, files: TaskFiles, bundles: Bundles) -> None:
+        self.bundles = bundles
         self._node_labels = node_labels
         self._files = files
         self._scratch = asyncio.Lock()  # this lock allows only one scratch container at a time
@@ -53,14 +56,21 @@ class FileMounts:
         """
         if launch.volume_copies:
             await engine.call(partial(check_copies, launch=launch))
+        listings = await self.bundles.listings(launch)
         if launch.app:
-            await self._check_image(engine, launch, image)
+            await self._check_image(engine, launch, image, listings)
         if any(mount.subpath for mount in launch.mounts):
             check_subpaths(launch, (await engine.facts())["api_version"])
         launch = with_secret_options(without_missing_time_zone(launch))
         owner = await self._owner(engine, launch, image)
         is_prepared = any(is_file_volume(one) or has_own_owner(one) for one in launch.mounts)
-        if is_prepared or any(file.copy_to for file in launch.files):
+        if listings:
+            launch = await self.bundles.mount(engine, launch, image, owner or (0, 0), listings)
+        if any(mount.copy_to for mount in launch.mounts):
+            launch = await self.bundles.copy(
+                engine, self._node_labels, launch, image, owner or (0, 0), listings
+            )
+        elif is_prepared or any(file.copy_to for file in launch.files):
             copy = partial(
                 copy_files,
                 node_labels=self._node_labels,
@@ -83,15 +93,33 @@ class FileMounts:
         )
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
 
-    async def _check_image(self, engine: Engine, launch: Launch, image: str) -> None:
+    async def unpack(self, engine: Engine, launch: Launch, image: str) -> None:
+        """Unpack the read-only bundles now, so that the start does not have to."""
+        listings = await self.bundles.listings(launch)
+        if launch.app:
+            await self._check_image(engine, launch, image, listings)
+        owner = await self._owner(engine, launch, image)
+        await self.bundles.mount(engine, launch, image, owner or (0, 0), listings)
+
+    async def _check_image(
+        self, engine: Engine, launch: Launch, image: str, listings: Mapping[str, Listing]
+    ) -> None:
         """Run check_image, unless the image has already passed with the same volumes."""
         inspected = await engine.call(partial(_inspect, image=image))
         volumes = [mount for mount in launch.mounts if mount.is_engine_volume]
         volumes += [MountSpec(MountType.VOLUME, path) for path in launch.docker.volumes]
-        key = (inspected["Id"], *volumes)
+        sealed = tuple(
+            mount.target
+            for mount in launch.mounts
+            if mount.type is MountType.FILES and not mount.copy_to
+            if not listings[mount.source].is_file
+        )
+        key = (inspected["Id"], *volumes, *sealed)
         if key in self._checked:
             return
-        check = partial(check_image, node_id=launch.node_id, image=inspected, volumes=volumes)
+        check = partial(
+            check_image, node_id=launch.node_id, image=inspected, volumes=volumes, sealed=sealed
+        )
         async with self._scratch:
             await engine.call(check)
         if len(self._checked) >= CHECKED_CACHED_MAX:
@@ -103,7 +131,11 @@ class FileMounts:
         if owner := numeric_owner(launch.user):
             return owner
         has_own_files = any(file.copy_to or not file.mode & 0o004 for file in launch.files)
-        if not has_own_files and not any(map(has_own_owner, launch.mounts)):
+        if (
+            not has_own_files
+            and not has_bundles(launch)
+            and not any(map(has_own_owner, launch.mounts))
+        ):
             return None
         inspected = await engine.call(partial(_inspect, image=image))
         user = launch.user or (inspected.get("Config") or {}).get("User") or ""

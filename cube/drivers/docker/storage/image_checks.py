@@ -30,8 +30,17 @@ _FILE_TYPE = 0x8F280000  # Go's ModeType; none of these bits is set for a regula
 _ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 
 
-def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[MountSpec]) -> None:
-    """Check an inspected image, together with the volumes that the job mounts."""
+def check_image(
+    client: Client,
+    node_id: str,
+    image: Raw,
+    volumes: Sequence[MountSpec],
+    sealed: Sequence[str] = (),
+) -> None:
+    """Check an inspected image, together with the volumes that the job mounts.
+
+    `sealed` holds the paths of read-only bundles. No task can change them, so they may contain volumes.
+    """
     config = image.get("Config") or {}
     if len(msgspec.json.encode(config.get("Labels"))) > LABELS_BYTES_MAX:
         raise _rejected(f"the image's labels are longer than {LABELS_BYTES_MAX} bytes")
@@ -39,19 +48,24 @@ def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[Moun
     if len(declared) > VOLUMES_MAX:
         raise _rejected(f"the image declares more than {VOLUMES_MAX} volumes")
     with scratch_container(client, node_id, image["Id"]) as scratch:
-        check_container(client, scratch, declared, volumes)
+        check_container(client, scratch, declared, volumes, sealed)
 
 
 def check_container(
-    client: Client, scratch: str, declared: Iterable[str], volumes: Sequence[MountSpec]
+    client: Client,
+    scratch: str,
+    declared: Iterable[str],
+    volumes: Sequence[MountSpec],
+    sealed: Sequence[str] = (),
 ) -> None:
     """Check the files of a container that is not running. `declared` holds its image's VOLUMEs."""
     directories = [clean_path(path) for path in (*map(directory_in_task, volumes), *declared)]
     check_volume_paths(*directories)
-    for directory in directories:
+    sealed = [clean_path(path) for path in sealed]
+    for directory in (*directories, *sealed):
         _check_mount_point(client, scratch, directory, directories)
     files = [clean_path(mount.target) for mount in volumes if is_file_volume(mount)]
-    targets = [*directories, *(_resolve(client, scratch, path) for path in files)]
+    targets = [*directories, *sealed, *(_resolve(client, scratch, path) for path in files)]
     check_volume_paths(*targets)
     for name in _ACCOUNT_FILES:
         _check_account_file(client, scratch, name, targets)

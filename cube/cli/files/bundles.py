@@ -1,0 +1,162 @@
+"""Make bundles of local files, and send them to the cluster. See cube.model.storage.bundles."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from cube.cli.exits import USAGE, CommandError, clean
+from cube.cli.images.transfer import Progress
+from cube.cli.output import note
+from cube.client.client import Client
+from cube.client.registry import PIECE_BYTES, ClusterRegistry
+from cube.client.registry_port import Passed
+from cube.compose.hostpaths import shipped_mode
+from cube.compose.preparation import BundleToSend
+from cube.compose.surroundings import Bundle
+from cube.model.images.manifests import OCI_IMAGE
+from cube.model.images.repository import Blob, digest_of
+from cube.model.levels import BUNDLES_LEVEL
+from cube.model.storage import bundles
+from cube.model.storage.bundles import Entry, EntryKind, Listing
+from cube.model.units import format_size, listed, plural
+
+# The average size of a pack. Only the packs that have changed are sent and stored again.
+PACK_BYTES = 16 << 20
+NAMED_MAX = 5
+
+
+def make_bundle(top: Path, found: Sequence[tuple[str, os.stat_result]], mode: int) -> Bundle:
+    """Hash the named entries below `top`. Raise OSError if one of them cannot be read."""
+    entries: list[Entry] = []
+    packs: list[Blob] = []
+    pack, pack_bytes = hashlib.sha256(), 0
+    for name, info in found:
+        if stat.S_ISDIR(info.st_mode):
+            entries.append(Entry(name, EntryKind.DIRECTORY, _directory_mode(info.st_mode)))
+        elif stat.S_ISLNK(info.st_mode):
+            entries.append(Entry(name, EntryKind.LINK, 0o777, target=_link_target(top, name)))
+        else:
+            digest = hashlib.sha256()
+            for piece in _read(top / name, info.st_size):
+                digest.update(piece)
+                pack.update(piece)
+            file_mode = shipped_mode(info.st_mode)
+            entries.append(Entry(name, EntryKind.FILE, file_mode, info.st_size, digest.hexdigest()))
+            pack_bytes += info.st_size
+            # Each file decides by itself whether it ends a pack, so a change moves no other border.
+            if int(hashlib.sha256(os.fsencode(name)).hexdigest(), 16) % PACK_BYTES < info.st_size:
+                packs.append(Blob(f"sha256:{pack.hexdigest()}", pack_bytes))
+                pack, pack_bytes = hashlib.sha256(), 0
+    if pack_bytes:
+        packs.append(Blob(f"sha256:{pack.hexdigest()}", pack_bytes))
+    listing = Listing(tuple(entries), tuple(packs), _directory_mode(mode))
+    data = bundles.encode_listing(listing)
+    return Bundle(str(top), listing, bundles.manifest_of(Blob(digest_of(data), len(data)), packs))
+
+
+def _directory_mode(mode: int) -> int:
+    return shipped_mode(mode) | (0o111 if mode & 0o044 else 0o100)
+
+
+def _link_target(top: Path, name: str) -> str:
+    """Return a link's target in a form that does not depend on where the directory is."""
+    target, parent = os.readlink(top / name), os.path.dirname(name)
+    if os.path.normpath(os.path.join(parent, target)).partition("/")[0] in ("", ".."):
+        return os.path.relpath(os.path.realpath(top / name), top / parent)
+    return target
+
+
+def _read(path: Path, size_bytes: int) -> Iterator[bytes]:
+    """Yield a file's contents. Raise OSError if it has become shorter, or is a link now."""
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        while size_bytes:
+            piece = file.read(min(size_bytes, PIECE_BYTES))
+            if not piece:
+                raise OSError(0, "it has changed while it was read", str(path))
+            size_bytes -= len(piece)
+            yield piece
+
+
+def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
+    """Send the parts of the bundles that the cluster lacks. May raise CommandError."""
+    if not to_send:
+        return
+    if older := [node.name for node in client.nodes() if node.level < BUNDLES_LEVEL]:
+        why = f"older versions of Cube cannot mount large directories: {listed(older, NAMED_MAX)}"
+        what = f"cannot send {to_send[0].origin}"
+        raise CommandError(USAGE, what, why, "upgrade all nodes first")
+    registry = client.registry()
+    for item in to_send:
+        _send(registry, item)
+
+
+def _send(registry: ClusterRegistry, item: BundleToSend) -> None:
+    repository, listing = item.repository, item.bundle.listing
+    # The blobs are always checked, so that `cube run` also replaces any that the cluster has lost.
+    small = {
+        digest_of(data): data for data in (bundles.EMPTY_CONFIG, bundles.encode_listing(listing))
+    }
+    small = {key: data for key, data in small.items() if not registry.has_blob(repository, key)}
+    packs = {
+        pack: files
+        for pack, files in _files_by_pack(listing)
+        if not registry.has_blob(repository, pack.digest)
+    }
+    if not small and not packs and registry.has_image(repository, item.bundle.digest):
+        return
+    total_bytes, sent = sum(pack.size_bytes for pack in packs), set[str]()
+    progress, sent_bytes = Progress(clean(item.origin), unit="part"), 0
+    progress.expect(len(packs), total_bytes)
+
+    def pieces(files: Sequence[Entry]) -> Iterator[bytes]:
+        done_bytes = sent_bytes
+        for file in files:
+            for piece in _unchanged(Path(item.bundle.path, file.name), file):
+                done_bytes += len(piece)
+                progress.show(Passed(sent_bytes=done_bytes, sent=sent))
+                yield piece
+
+    try:
+        for pack, files in packs.items():
+            registry.put_blob(repository, pack.digest, pack.size_bytes, partial(pieces, files))
+            sent.add(pack.digest)
+            sent_bytes += pack.size_bytes
+        for digest, data in small.items():
+            registry.put_blob(repository, digest, len(data), [data].__iter__)
+        warning = registry.put_manifest(repository, item.tag, OCI_IMAGE, item.bundle.manifest)
+    finally:
+        progress.clear()
+    count = plural(sum(entry.kind is EntryKind.FILE for entry in listing.entries), "file")
+    size = f"{format_size(total_bytes)} of {format_size(listing.size_bytes)}"
+    note(clean(f"sent {item.origin}: {count}, {size}"))
+    if warning:
+        note(clean(f"warning: {item.origin}: {warning}"))
+
+
+def _files_by_pack(listing: Listing) -> Iterator[tuple[Blob, list[Entry]]]:
+    files = (entry for entry in listing.entries if entry.size_bytes)
+    for pack in listing.packs:
+        own, size_bytes = list[Entry](), 0
+        while size_bytes < pack.size_bytes:
+            own.append(next(files))
+            size_bytes += own[-1].size_bytes
+        yield pack, own
+
+
+def _unchanged(path: Path, file: Entry) -> Iterator[bytes]:
+    """Yield a file's contents. Raise CommandError if they differ from those that were hashed."""
+    digest, why = hashlib.sha256(), "it has changed while it was read"
+    try:
+        for piece in _read(path, file.size_bytes):
+            digest.update(piece)
+            yield piece
+    except OSError as error:
+        why = str(error.strerror)
+    if digest.hexdigest() != file.digest:
+        hint = "stop the program that writes it, and try again"
+        raise CommandError(USAGE, f"cannot send {str(path)!r}", why, hint)
