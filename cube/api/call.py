@@ -84,7 +84,7 @@ _VERSION = re.compile(r'"(\d{1,15})"')
 class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The API's limits and timeouts. Times are in milliseconds."""
 
-    body_bytes_max: int = 1 << 20  # an encoded job is at most a quarter of this size
+    body_bytes_max: int = 1 << 20  # jobs in JSON have a limit of their own
     body_timeout_ms: int = 30_000  # a slow sender must not keep a request open forever
     requests_max: int = 256  # maximum number of concurrent requests, not counting streams
     # concurrency limit for each class of long-lived request (see Lane)

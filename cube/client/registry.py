@@ -111,6 +111,11 @@ class ClusterRegistry:
     def has_image(self, repository: str, reference: str) -> bool:
         return self._has(f"/v2/{repository}/manifests/{reference}")
 
+    def digest_at(self, repository: str, tag: str) -> str:
+        """Return the digest that a tag has, or "" if the cluster does not show one."""
+        reply = self._ask("HEAD", f"/v2/{repository}/manifests/{tag}", headers={"Accept": "*/*"})
+        return reply.headers.get("Docker-Content-Digest", "") if reply.status == 200 else ""
+
     def has_blob(self, repository: str, digest: str) -> bool:
         return self._has(f"/v2/{repository}/blobs/{digest}")
 

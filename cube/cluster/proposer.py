@@ -9,10 +9,11 @@ from typing import Protocol
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import AppliedEntry
-from cube.model.commands import Body, Command
-from cube.model.encoding.codec import encode_command
+from cube.model.commands import Body, Command, SubmitJob
+from cube.model.encoding.codec import compress_command, encode_command
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
+from cube.model.job import PLAIN_JOB_BYTES_MAX
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.security.audit import AuditNote
 from cube.ports.clock import Clock
@@ -99,6 +100,9 @@ class Proposer:
             return Proposed(Rejected(RejectReason.REFUSED, usable), 0)
         id_ = command_id or CommandId(self._new_command_id())
         data = encode_command(Command(id_, usable, actor, digest, notes))
+        # Below the level that allows compression, no job is this large.
+        if isinstance(usable, SubmitJob) and len(data) > 2 * PLAIN_JOB_BYTES_MAX:
+            data = await asyncio.to_thread(compress_command, data)
         if len(data) > ENTRY_BYTES_MAX:
             rejection = Rejected(
                 RejectReason.LIMIT, f"{len(data)} bytes, above the {ENTRY_BYTES_MAX} of one entry"

@@ -8,12 +8,13 @@ from collections.abc import Callable, Mapping
 
 from cube.compose.interpolate import Interpolation
 from cube.model.errors import BadConfig
+from cube.model.job import ENV_MAX
 from cube.model.parsing.tree_reader import Errors, shown
-from cube.model.parsing.tree_text import decoded
+from cube.model.parsing.tree_text import TEXT_BYTES_MAX, decoded
 
 # limit per dotenv file; equal to the limit on a group's environment variables
-FILE_BYTES_MAX = 64 * 1024
-NAMES_MAX = 4_096
+FILE_BYTES_MAX = TEXT_BYTES_MAX
+NAMES_MAX = ENV_MAX
 
 # Docker Compose has two kinds of whitespace: blanks around the separator, and Unicode's White_Space
 # before a name and after a value. Only a line feed ends a line.

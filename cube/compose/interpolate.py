@@ -17,7 +17,7 @@ NESTED_MAX = 8  # maximum nesting depth, as in ${A:-${B:-…}}
 VALUE_CHARS_MAX = 64 * 1024
 # Limit on the total size of a file's interpolated values, because a long variable may be used many
 # times.
-CHARS_MAX = 1 << 20
+CHARS_MAX = 4 << 20
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _BRACES = re.compile(r"\{.?|[}\n]", re.DOTALL)

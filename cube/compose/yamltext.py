@@ -18,8 +18,9 @@ from cube.model.parsing.tree_reader import ERRORS_MAX, join, shown
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, decoded
 
 DEPTH_MAX = 48  # maximum nesting depth; the Compose specification needs only ten levels
-NODES_MAX = 20_000  # maximum number of scalars, lists and maps after aliases are expanded
-CHARS_MAX = 1 << 20  # maximum total length of all scalars after aliases are expanded
+NODES_MAX = 20_000  # maximum number of scalars, lists, maps and aliases as they are written
+EXPANDED_NODES_MAX = 5 * NODES_MAX  # likewise, after aliases are expanded
+CHARS_MAX = 4 << 20  # maximum total length of all scalars after aliases are expanded
 DOCUMENTS_MAX = 16
 PROBLEM_CHARS_MAX = 200
 
@@ -116,6 +117,7 @@ class _Builder:
         self._anchors: dict[str, _Anchored] = {}
         self._errors: list[ConfigError] = []
         self._documents: list[object] = []
+        self._written = 0
 
     def build(self, events: Iterable[object]) -> list[object]:
         import yaml
@@ -237,7 +239,8 @@ class _Builder:
     def _grow(self, event: object, frame: _Frame, nodes: int, chars: int) -> None:
         frame.nodes += nodes
         frame.chars += chars
-        if frame.nodes > NODES_MAX or frame.chars > CHARS_MAX:
+        self._written += 1
+        if self._written > NODES_MAX or frame.nodes > EXPANDED_NODES_MAX or frame.chars > CHARS_MAX:
             _reject(f"is too large once its aliases are written out {_at(event)}")
 
     def _path(self) -> str:

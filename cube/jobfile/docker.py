@@ -17,7 +17,13 @@ from cube.jobfile.docker_keys import (
 from cube.jobfile.section import Section
 from cube.jobfile.stored import reject_kernel_path
 from cube.jobfile.ulimits import read_ulimits
-from cube.model.job import ENV_BYTES_MAX, ENV_MAX, DockerOptions, DriverName, Hook
+from cube.model.job import (
+    ENV_MAX,
+    ENV_VALUE_CHARS_MAX,
+    DockerOptions,
+    DriverName,
+    Hook,
+)
 from cube.model.parsing.tree_reader import Table, as_text, closest_name, kind, shown, text_problem
 from cube.model.security import privileges
 
@@ -173,7 +179,7 @@ def _hook_env(table: Table) -> dict[str, str]:
             table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
         elif text is None:
             table.error(name, f"must be text, not {kind(value)}")
-        elif problem := text_problem(text, chars_max=ENV_BYTES_MAX, lines=True):
+        elif problem := text_problem(text, chars_max=ENV_VALUE_CHARS_MAX, lines=True):
             table.error(name, problem)
         else:
             env[name] = text

@@ -28,6 +28,7 @@ from cube.jobfile.ulimits import read_ulimits
 from cube.model.job import (
     ENV_BYTES_MAX,
     ENV_MAX,
+    ENV_VALUE_CHARS_MAX,
     LOST_AFTER_MS_MAX,
     SHUTDOWN_DELAY_MS,
     CheckSpec,
@@ -278,7 +279,7 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
         elif (text := as_text(value)) is None:
             accepted = "text, a number, {secret = …} or {service = …}"
             table.error(name, f"must be {accepted}, not {kind(value)}")
-        elif problem := text_problem(text, chars_max=ENV_BYTES_MAX, lines=True):
+        elif problem := text_problem(text, chars_max=ENV_VALUE_CHARS_MAX, lines=True):
             table.error(name, problem)
         else:
             env[name] = text

@@ -56,9 +56,9 @@ from cube.model.job import (
     CHECKS_MAX,
     COUNT_MAX,
     GROUPS_MAX,
-    JOB_BYTES_MAX,
     LOST_AFTER_MS_MIN,
     MOUNTS_MAX,
+    PLAIN_JOB_BYTES_MAX,
     CronSpec,
     DriverName,
     EndpointMode,
@@ -439,7 +439,7 @@ JOB = Section(
     ),
     Key(
         "confidential",
-        type=Texts(ARGV_MAX, lines=True, bytes_max=JOB_BYTES_MAX),
+        type=Texts(ARGV_MAX, lines=True, bytes_max=PLAIN_JOB_BYTES_MAX),
         after="meta",
         applies=lambda job: job.confidential,
         help="Passwords inside commands and longer values, which are hidden in events and "

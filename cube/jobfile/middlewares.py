@@ -15,7 +15,7 @@ import msgspec
 
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import TEXT_MAPPING, Boolean, Text, Texts
-from cube.model.job import JOB_BYTES_MAX, GroupSpec
+from cube.model.job import PLAIN_JOB_BYTES_MAX, GroupSpec
 from cube.model.middlewares import Middleware
 from cube.model.network.ingress import INGRESS_MAX, site_name
 from cube.model.parsing.tree_reader import Table, as_text
@@ -91,7 +91,7 @@ MIDDLEWARE = Section(
     intro="Steps that the proxy applies, in order, to the requests for the group's "
     "[sites](network.md#sites). Changing them does not restart tasks. "
     f"Counted once for each site, a job can have {PATTERNS_MAX} redirects and prefixes, and "
-    f"{JOB_BYTES_MAX >> 10} KiB of middlewares.",
+    f"{PLAIN_JOB_BYTES_MAX >> 10} KiB of middlewares.",
 )
 
 
@@ -128,7 +128,7 @@ def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
             size_bytes += copies * len(msgspec.json.encode(step))
     for found, limit, unit in (
         (patterns, PATTERNS_MAX, "redirects and prefixes"),
-        (size_bytes, JOB_BYTES_MAX, "bytes"),
+        (size_bytes, PLAIN_JOB_BYTES_MAX, "bytes"),
     ):
         if found > limit:
             root.errors.add(

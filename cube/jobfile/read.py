@@ -19,6 +19,7 @@ from cube.model.job import (
     GROUPS_MAX,
     JOB_BYTES_MAX,
     PARTNER_MODE,
+    PLAIN_JOB_BYTES_MAX,
     RANGE_PORTS_MAX,
     Affinity,
     Constraint,
@@ -71,10 +72,14 @@ def parse_tree(tree: object) -> JobSpec:
     spec = read_job(Table(errors, "", tree))
     errors.raise_if_any()
     size = len(msgspec.json.encode(spec))
+    rest = size - sum(len(msgspec.json.encode(group.env)) for group in spec.groups.values())
     if size > JOB_BYTES_MAX:
         errors.add(
             "", f"the job is {size} bytes long, encoded; at most {JOB_BYTES_MAX} are accepted"
         )
+    elif rest > PLAIN_JOB_BYTES_MAX:
+        problem = f"the job is {rest} bytes long, encoded without its variables"
+        errors.add("", f"{problem}; at most {PLAIN_JOB_BYTES_MAX} are accepted")
     errors.raise_if_any()
     return spec
 

@@ -18,7 +18,8 @@ from cube.model.resources import Resources
 
 # maximum length of a DNS label, since these names are used in host and container names
 NAME_CHARS_MAX = 63
-JOB_BYTES_MAX = 256 * 1024  # an encoded spec must fit in one log entry
+JOB_BYTES_MAX = 4 << 20  # an encoded spec, which must fit in one log entry once it is compressed
+PLAIN_JOB_BYTES_MAX = 256 * 1024  # the limit of 0.3.0, and of everything but variables
 # Total encoded size of all job versions; enough for ten thousand typical jobs with five versions
 # each.
 SPECS_BYTES_MAX = 64 << 20
@@ -38,8 +39,9 @@ HOOKS_MAX = 16  # maximum number of hooks of each kind per group
 PIDS_MAX = 4_194_304
 PIDS_UNLIMITED = PIDS_MAX - 1
 MOUNTS_MAX = 64  # maximum number of mounts per group
-ENV_MAX = 512  # maximum number of environment variables per group
-ENV_BYTES_MAX = 64 * 1024  # maximum total size of a group's variable names and values
+ENV_MAX = 10_000  # maximum number of environment variables per group
+ENV_BYTES_MAX = 512 * 1024  # maximum total size of a group's variable names and values
+ENV_VALUE_CHARS_MAX = 64 * 1024
 ARGV_MAX = 1024  # maximum number of arguments per command
 ARGV_BYTES_MAX = 64 * 1024
 # Bounds for `lost_after`. The minimum tolerates one lost heartbeat. The maximum limits how far

@@ -23,6 +23,7 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
 from cube.model.job import (
+    PLAIN_JOB_BYTES_MAX,
     SHUTDOWN_DELAY_MS,
     UNMASKED_PATHS,
     DriverName,
@@ -114,6 +115,8 @@ GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may re
 # their one-offs, and an application may back up its volumes but not claim imported ones.
 TOKENS_LEVEL = SINCE["NoteTokenUse"]
 DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last replica in service
+LARGE_JOBS_LEVEL = 5  # from then on, jobs may have more variables, and their entries be compressed
+_OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
@@ -199,7 +202,20 @@ def usable(
         UNMASKED_PATHS in g.docker.security_opt for g in groups
     ):
         wanted = max(wanted, UNMASKED_LEVEL)
+    if isinstance(body, c.SubmitJob) and state.level < LARGE_JOBS_LEVEL and _is_large(body.spec):
+        wanted = max(wanted, LARGE_JOBS_LEVEL)
     return _refusal(state, wanted) if wanted else body
+
+
+def _is_large(spec: JobSpec) -> bool:
+    """Return True if 0.3.0 would reject the job for its size or for its number of variables."""
+    for group in spec.groups.values():
+        texts = (name + value for name, value in group.env.items() if isinstance(value, str))
+        hooks = (*group.docker.post_start, *group.docker.pre_stop)
+        count = max([len(group.env) + len(group.env_services), *(len(one.env) for one in hooks)])
+        if count > _OLD_ENV_MAX or len("".join(texts).encode()) > _OLD_ENV_BYTES_MAX:
+            return True
+    return len(msgspec.json.encode(spec)) > PLAIN_JOB_BYTES_MAX
 
 
 def spec_for_level(spec: JobSpec, level: int) -> JobSpec:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 
 from cube.api.errors import Problem
 
-# limit on each caller's queued input; enough for four jobs of the maximum size or a thousand
+# limit on each caller's queued input; enough for four large jobs or a thousand
 # typical jobs
 READING_BYTES_MAX = 2 << 20
 # maximum number of plans, explanations and similar requests that one caller may queue

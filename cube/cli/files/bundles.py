@@ -86,16 +86,20 @@ def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
     """Send the parts of the bundles that the cluster lacks. May raise CommandError."""
     if not to_send:
         return
-    if older := [node.name for node in client.nodes() if node.level < BUNDLES_LEVEL]:
+    nodes = client.nodes()
+    if older := [node.name for node in nodes if node.level < BUNDLES_LEVEL]:
         why = f"older versions of Cube cannot mount large directories: {listed(older, NAMED_MAX)}"
         what = f"cannot send {to_send[0].origin}"
         raise CommandError(USAGE, what, why, "upgrade all nodes first")
     registry = client.registry()
-    for item in to_send:
-        _send(registry, item)
+    warnings = [_send(registry, item) for item in to_send]
+    if any(warnings) and len(nodes) > 1:
+        why = next(filter(None, warnings)).partition(": ")[2]
+        note(clean(f"warning: the project's files are on one node only: {why}"))
 
 
-def _send(registry: ClusterRegistry, item: BundleToSend) -> None:
+def _send(registry: ClusterRegistry, item: BundleToSend) -> str:
+    """Send one bundle, and return the cluster's warning."""
     repository, listing = item.repository, item.bundle.listing
     # The blobs are always checked, so that `cube run` also replaces any that the cluster has lost.
     small = {
@@ -107,8 +111,8 @@ def _send(registry: ClusterRegistry, item: BundleToSend) -> None:
         for pack, files in _files_by_pack(listing)
         if not registry.has_blob(repository, pack.digest)
     }
-    if not small and not packs and registry.has_image(repository, item.bundle.digest):
-        return
+    if not small and not packs and is_last_sent(registry, item):
+        return ""
     total_bytes, sent = sum(pack.size_bytes for pack in packs), set[str]()
     progress, sent_bytes = Progress(clean(item.origin), unit="part"), 0
     progress.expect(len(packs), total_bytes)
@@ -134,8 +138,12 @@ def _send(registry: ClusterRegistry, item: BundleToSend) -> None:
     count = plural(sum(entry.kind is EntryKind.FILE for entry in listing.entries), "file")
     size = f"{format_size(total_bytes)} of {format_size(listing.size_bytes)}"
     note(clean(f"sent {item.origin}: {count}, {size}"))
-    if warning:
-        note(clean(f"warning: {item.origin}: {warning}"))
+    return warning
+
+
+def is_last_sent(registry: ClusterRegistry, item: BundleToSend) -> bool:
+    """Return True if the cluster has this bundle as the newest one for its path."""
+    return registry.digest_at(item.repository, item.tag) == item.bundle.digest
 
 
 def _files_by_pack(listing: Listing) -> Iterator[tuple[Blob, list[Entry]]]:

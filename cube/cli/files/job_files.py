@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cube.compose.preparation import Build, BundleToSend, ValueToStore
     from cube.model.job import JobSpec
 
-JOB_BYTES_MAX = 1 << 20  # the same limit that the API enforces
+JOB_BYTES_MAX = 5 << 20  # the same limit that the API enforces
 FILES_MAX = 16  # maximum number of compose files that can be merged
 FORMATS = {"toml": "application/toml", "json": "application/json", "compose": "application/yaml"}
 FILES_SCANNED_MAX = 100  # maximum number of files scanned for suggestions when a file is not found
@@ -315,7 +315,7 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
     if len(data) > JOB_BYTES_MAX:
-        raise CommandError(USAGE, f"{file} is larger than 1 MiB: is it a job file?")
+        raise CommandError(USAGE, f"{file} is larger than 5 MiB: is it a job file?")
     return data, format_ or _BY_SUFFIX.get(path.suffix.lower(), "toml")
 
 

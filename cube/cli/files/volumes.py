@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from cube.cli.files.bundles import is_last_sent
 from cube.cli.files.stored_values import PendingValue
 from cube.cli.files.task_files import read_file, survey
 from cube.client.client import Client
@@ -16,9 +17,10 @@ from cube.compose.preparation import BundleToSend
 from cube.compose.surroundings import ProjectInputs
 from cube.model.job import JobSpec, MountSpec
 from cube.model.storage import copies
-from cube.model.storage.bundles import bundles_in, repository_of
+from cube.model.storage.bundles import BYTES_MAX, bundles_in, repository_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
 from cube.model.storage.surveys import roots_of
+from cube.model.units import format_size
 from cube.model.views.tasks import TaskView
 
 CONFLICTS_SHOWN_MAX = 40
@@ -74,9 +76,7 @@ def _has_got_files(client: Client, job: str, volume: str) -> bool:
             targets = {one["target"].rstrip("/") for one in mounts if one.get("source") == volume}
             if any(one.get("copy_to") in targets for one in mounts):
                 return True
-    with contextlib.suppress(ApiProblem):
-        return client.registry().has_image(repository_of(job), volume[:TAG_CHARS_MAX])
-    return False
+    return bool(client.registry().digest_at(repository_of(job), volume[:TAG_CHARS_MAX]))
 
 
 def _retired_names(client: Client, job: str) -> set[str]:
@@ -124,24 +124,17 @@ def copy_conflicts(
                 for item in files.values()
                 if (item.stored is not None or had_bundle) and item.is_changed
             ]
-            if bundle and (mounts or not _is_last_sent(client, bundle)):
+            if bundle and (mounts or not is_last_sent(client.registry(), bundle)):
                 changed.append(bundle.origin)
             conflicts += [
                 f"{origin} has changed here, and may have changed in volume {volume} too: "
-                "checking that takes a running task and an operator's token"
-                + ("" if bundle else ", and a file of at most 4 MiB")
+                "checking that takes a running task, an operator's token and a file of at most "
+                + format_size(BYTES_MAX if bundle else copies.FILE_BYTES_MAX)
                 for origin in changed
             ]
     if len(conflicts) > CONFLICTS_SHOWN_MAX:
         conflicts[CONFLICTS_SHOWN_MAX:] = [f"and {len(conflicts) - CONFLICTS_SHOWN_MAX} more"]
     return conflicts
-
-
-def _is_last_sent(client: Client, item: BundleToSend) -> bool:
-    with contextlib.suppress(ApiProblem):
-        [last] = client.image(f"{item.repository}:{item.tag}").images
-        return last.digest == item.bundle.digest
-    return False
 
 
 def _copied(spec: JobSpec | None) -> Iterator[tuple[MountSpec, MountSpec]]:

@@ -15,6 +15,8 @@ from cube.model.commands import Command
 from cube.model.errors import BadPacket
 
 FORMAT_VERSION = 1
+COMPRESSED = b"\x02"  # the first byte of a command that is compressed, from level 5 on
+DECOMPRESSED_BYTES_MAX = 16 << 20
 
 _T = TypeVar("_T")
 _ENCODER = msgspec.msgpack.Encoder(order="deterministic")
@@ -66,5 +68,22 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """Decode a command. Raise BadPacket if the data is invalid."""
+    """Decode a command, which may be compressed. Raise BadPacket if the data is invalid."""
+    if data[:1] == COMPRESSED:
+        import lzma
+
+        try:
+            data = lzma.LZMADecompressor().decompress(data[1:], DECOMPRESSED_BYTES_MAX)
+        except lzma.LZMAError as error:
+            raise BadPacket(str(error)) from error
     return decode(data, _COMMAND_DECODER)
+
+
+def compress_command(data: bytes) -> bytes:
+    """Compress an encoded command.
+
+    Unlike zlib, LZMA looks back far enough to find the variables that a job's groups share.
+    """
+    import lzma
+
+    return COMPRESSED + lzma.compress(data, preset=1)

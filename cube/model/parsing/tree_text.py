@@ -14,8 +14,11 @@ from typing import NoReturn
 from cube.model.errors import BadConfig, ConfigError
 
 FILE = "(file)"  # the path of an error that concerns the file as a whole
-# twice the limit on an encoded spec, to allow for comments and whitespace
+# twice the limit on an encoded spec without variables, to allow for comments and whitespace
 TEXT_BYTES_MAX = 512 * 1024
+# A compose file is sent as JSON, with the variables that its services share written out for each.
+JSON_BYTES_MAX = 5 << 20
+JSON_VALUES_MAX = TEXT_BYTES_MAX
 # tomllib takes quadratic time in the number of parts of a dotted key (8,000 parts take 0.6 s)
 KEY_PARTS_MAX = 32
 # These limits bound tomllib's run time. Parsing takes up to 25 µs per dot, 10 µs per value or line,
@@ -86,7 +89,9 @@ def json_tree(data: bytes) -> object:
     These values are rejected later, when the tree is read, so that the error can include their
     path.
     """
-    text = decoded(data)
+    text = decoded(data, JSON_BYTES_MAX)
+    if sum(map(text.count, ",:[{")) > JSON_VALUES_MAX:
+        _reject(f"has more than {JSON_VALUES_MAX} keys and values")
     try:
         tree: object = json.loads(text, object_pairs_hook=_object, parse_int=limited_int)
     except json.JSONDecodeError as error:
@@ -97,10 +102,10 @@ def json_tree(data: bytes) -> object:
     return tree
 
 
-def decoded(data: bytes) -> str:
+def decoded(data: bytes, bytes_max: int = TEXT_BYTES_MAX) -> str:
     """Decode a file's contents. Raise BadConfig if the file is too long or not UTF-8."""
-    if len(data) > TEXT_BYTES_MAX:
-        _reject(f"is {len(data)} bytes long; at most {TEXT_BYTES_MAX} are read")
+    if len(data) > bytes_max:
+        _reject(f"is {len(data)} bytes long; at most {bytes_max} are read")
     try:
         return data.decode("utf-8-sig")  # editors on Windows write a byte order mark
     except UnicodeDecodeError as error:

@@ -6,6 +6,7 @@ The driver and `cube run` both read a volume as tar archives, and each archive c
 from __future__ import annotations
 
 import hashlib
+import itertools
 import tarfile
 from collections.abc import Collection, Container
 from typing import IO, NamedTuple
@@ -34,8 +35,9 @@ def parents_of(name: str) -> list[str]:
 
 def roots_of(names: Collection[str]) -> list[str]:
     """Return at most ARCHIVES_MAX paths that contain all the names. "" is the whole volume."""
-    paths = [name.split("/") for name in names]
-    for depth in range(max(map(len, paths), default=0), 0, -1):
+    # A request cannot name a path that is not UTF-8, so its directory is read instead.
+    paths = [list(itertools.takewhile(str.isprintable, name.split("/"))) for name in names]
+    for depth in range(max(map(len, paths), default=0) if all(paths) else 0, 0, -1):
         roots = {"/".join(parts[:depth]) for parts in paths}
         if len(roots) <= ARCHIVES_MAX:
             return sorted(root for root in roots if roots.isdisjoint(parents_of(root)))

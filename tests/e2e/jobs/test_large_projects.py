@@ -125,3 +125,24 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     cluster.cube("rm", "--purge", "--yes", "large")
     assert "cube-files" not in cluster.cube("image", "ls").stdout
     wait_for("the unpacked files are removed", lambda: bundle_volumes() == before)
+
+
+def test_thousands_of_variables_that_a_dozen_services_share_reach_the_task(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    lines = [f"SETTING_{n}={hashlib.md5(b'%d' % n).hexdigest()}" for n in range(3000)]
+    services = "".join(
+        f"  s{n}:\n    image: busybox{SERVICE}    env_file: all.env\n    scale: {int(n == 11)}\n"
+        for n in range(12)
+    )
+    write(
+        tmp_path,
+        {"compose.yaml": f"name: wide\nservices:\n{services}", "all.env": "\n".join(lines)},
+    )
+    cluster.form(1)
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+    cluster.cube("run", "compose.yaml")
+    cluster.cube("update", "wide/s11", "-e", "MORE=1")
+    found = cluster.cube("exec", "wide.s11.0", "--", "env").stdout.splitlines()
+    assert set(found) >= {*lines, "MORE=1"}

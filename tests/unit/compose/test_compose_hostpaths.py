@@ -5,6 +5,7 @@ Data goes into volumes, configuration is stored in the cluster, and anything els
 
 from __future__ import annotations
 
+import hashlib
 from typing import Any
 
 import msgspec
@@ -12,8 +13,9 @@ import pytest
 
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.project import API, Composed
-from cube.compose.surroundings import LocalFile, LocalFiles
+from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
 from cube.model.job import MountType
+from cube.model.storage.bundles import Listing
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors
 
@@ -121,33 +123,67 @@ def test_path_that_one_service_writes_to_becomes_a_volume_shared_by_all_services
         assert volume.read_only == (name == "reader")
 
 
+BUNDLE = Bundle("/srv/shop/x", Listing(()), b"manifest")
+SOURCE = f"shop/cube-files@sha256:{hashlib.sha256(b'manifest').hexdigest()}"
+
+
+def packable(there: LocalFiles, result: Bundle | str = BUNDLE) -> LocalFiles:
+    return msgspec.structs.replace(there, pack=lambda *_: result)
+
+
 @pytest.mark.parametrize(
-    ("there", "option", "problem"),
+    ("there", "option", "volume"),
     [
-        (file(b"\0"), "", "is not text, and may be written to"),
-        (directory(x_db=b"\xff"), "", 'has "x.db", which is not text, and may be written to'),
-        (directory(x_png=b"\xff"), "", 'has "x.png", which is not text, and may be written to'),
-        (directory(a_txt=b"a", b_png=b"\xff", x_db=b"\xff"), "", 'has "x.db", which is not text'),
-        (file(bytes(CONFIG_BYTES_MAX + 1)), ":ro", "is larger than 512 KiB"),
-        (file(bytes(SECRET_BYTES_MAX + 1), 0o600), ":ro", "is larger than 64 KiB"),
-        (
-            directory(**{f"f{n}": b"" for n in range(FILES_MAX + 1)}),
-            ":ro",
-            "has more than 32 files",
-        ),
-        (
-            LocalFiles({}, True, "cannot be read (Permission denied)"),
-            "",
-            "cannot be read (Permission",
-        ),
+        (file(b"\0"), "", "shop.x.cube-file"),
+        (directory(x_png=b"\xff"), "", "shop.x"),
+        (directory(a_txt=b"a", b_png=b"\xff", x_bin=b"\xff"), "", "shop.x"),
+        (LocalFiles({}, True, is_large=True), "", "shop.x"),
+        (file(bytes(CONFIG_BYTES_MAX + 1)), ":ro", ""),
+        (file(bytes(SECRET_BYTES_MAX + 1), 0o600), ":ro", ""),
+        (directory(**{f"f{n}": b"" for n in range(FILES_MAX + 1)}), ":ro", ""),
+        (directory(**{"a b": b"1", "a-b": b"2"}), ":ro", ""),
+        (directory(**{"new\nline": b"1"}), ":ro", ""),
+    ],
+)
+def test_local_files_that_do_not_fit_into_configs_are_sent_as_a_bundle(
+    there: LocalFiles, option: str, volume: str
+) -> None:
+    found = composed(web(f"./x:/x{option}"), mounted(x=packable(there)))
+    mounts = [(one.type, one.source, one.copy_to) for one in found.spec.groups["web"].mounts]
+    writable = [("volume", volume, ""), ("files", SOURCE, "/x")]
+    assert mounts == (writable if volume else [("files", SOURCE, "")])
+    assert [one.source for one in found.to_send] == [SOURCE] and not found.to_store
+
+
+def test_small_directories_become_bundles_when_their_files_would_take_too_many_mounts() -> None:
+    there = packable(directory(**{f"f{n}": b"" for n in range(30)}))
+    found = composed(web("./a:/a:ro", "./b:/b:ro", "./c:/c:ro"), mounted(a=there, b=there, c=there))
+    assert [one.type for one in found.spec.groups["web"].mounts] == ["files"] * 3
+
+
+@pytest.mark.parametrize("option", ["", ":ro"])
+def test_large_directory_is_not_sent_when_its_volume_was_imported(option: str) -> None:
+    inputs = mounted(x=packable(LocalFiles({}, True, is_large=True)))
+    names = frozenset({"shop.x"})
+    found = composed(
+        web(f"./x:/x{option}"), msgspec.structs.replace(inputs, volumes=names, imported=names)
+    )
+    assert [one.type for one in found.spec.groups["web"].mounts] == ["volume"] and not found.to_send
+
+
+@pytest.mark.parametrize(
+    "there",
+    [
+        LocalFiles({}, True, "cannot be read (Permission denied)"),
+        packable(directory(x_db=b"\xff"), "cannot be read (Permission denied)"),
     ],
 )
 def test_bind_mount_of_local_files_that_cannot_be_copied_to_nodes_is_rejected(
-    there: LocalFiles | None, option: str, problem: str
+    there: LocalFiles,
 ) -> None:
-    found = errors(web(f"./x:/x{option}"), mounted(x=there))["services.web.volumes[0]"]
-    assert problem in found
-    assert there is None or "write /srv/shop/x:/x to use a node's copy" in found
+    found = errors(web("./x:/x"), mounted(x=there))["services.web.volumes[0]"]
+    assert "cannot be read (Permission" in found and "cube volume import shop.x" in found
+    assert "write /srv/shop/x:/x to use a node's copy" in found
 
 
 def test_two_paths_that_map_to_the_same_volume_name_are_rejected() -> None:

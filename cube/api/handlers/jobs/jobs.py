@@ -48,7 +48,7 @@ from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, 
 from cube.model.levels import spec_for_level
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
-from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
+from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.units import listed
@@ -323,6 +323,8 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
 
 
 async def _read_text(call: Call) -> bytes:
+    if media_type(call) == JSON:
+        return await read_body(call, JSON_BYTES_MAX)
     data = await read_body(call)
     if len(data) > TEXT_BYTES_MAX:
         raise Problem("too_large", f"the job has {len(data)} bytes; the limit is {TEXT_BYTES_MAX}")

@@ -9,6 +9,7 @@ once no container uses it.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import hashlib
 import os
@@ -97,8 +98,8 @@ class Bundles:
         try:
             async for piece in self._registry.read(blob.digest):
                 yield piece
-        except (KeyError, Unavailable) as error:
-            why = error if isinstance(error, Unavailable) else "no node that responds has them"
+        except (KeyError, Unavailable, OSError) as error:
+            why = "no node that responds has them" if isinstance(error, KeyError) else error
             message = f"cannot get the project's files: {why}"
             raise DriverFailed("files_unavailable", message, transient=True) from None
 
@@ -162,20 +163,22 @@ class Bundles:
         loop, is_over = asyncio.get_running_loop(), False
 
         async def next_piece(source: AsyncIterator[bytes]) -> bytes | None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PIECE_TIMEOUT_S):
-                    if not is_over:
-                        return await anext(source, None)
-            message = "cannot get the project's files: the transfer has stopped"
-            raise DriverFailed("files_unavailable", message, transient=True)
+            return await anext(source, None)
 
         def pieces(blob: Blob) -> Iterator[bytes]:
             source = self._read(blob)
-            while True:
+            while not is_over:
                 future = asyncio.run_coroutine_threadsafe(next_piece(source), loop)
-                if (piece := future.result(2 * PIECE_TIMEOUT_S)) is None:
+                try:
+                    piece = future.result(PIECE_TIMEOUT_S)
+                except (TimeoutError, concurrent.futures.CancelledError):
+                    future.cancel()
+                    break
+                if piece is None:
                     return
                 yield piece
+            message = "cannot get the project's files: the transfer has stopped"
+            raise DriverFailed("files_unavailable", message, transient=True)
 
         def open_bundle(source: str) -> OpenBundle:
             return OpenBundle(listings[source], PackReader(listings[source], pieces).read)

@@ -157,7 +157,13 @@ class _Session:
                     pieces, _ = self._client.get_archive(self.id, path, chunk_size=PIECE_BYTES)
                     with contextlib.closing(pieces):
                         archive = io.BufferedReader(Pieces(pieces))
-                        found |= read_survey(archive, root, wanted, bytes_max)
+                        try:
+                            found |= read_survey(archive, root, wanted, bytes_max)
+                        except (tarfile.TarError, ValueError) as error:  # a task is changing it
+                            message = f"cannot read the files in a volume: {error}"
+                            raise DriverFailed(
+                                "files_unavailable", message, transient=True
+                            ) from None
         return found
 
     def _has_parents(self, name: str, found: dict[str, Present]) -> bool:
