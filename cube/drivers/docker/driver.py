@@ -622,7 +622,8 @@ class DockerDriver:
         return await self._engine.call(partial(contents.contents_by_name, names=names))
 
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
-        return await self._engine.call(partial(self._edits.unchanged, names=names))
+        running = {identity for identity, (runs, _) in self._reported.items() if runs}
+        return await self._engine.call(partial(self._edits.unchanged, names=names, running=running))
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""

@@ -159,3 +159,36 @@ async def test_concurrent_image_pushes_use_at_most_one_worker_thread_at_a_time(
     images = [image(layer, diff_ids=[digest_of(layer)]) for layer in (b"a", b"b", b"c")]
     await asyncio.gather(*(push(api.client, "shop/web", "1", one, **LOGIN) for one in images))
     assert max(counts) == 1
+
+
+async def test_bundle_is_hidden_from_viewers_and_from_other_applications(api: Served) -> None:
+    logins = {}
+    for id_, role, app in (
+        ("0000000b", TokenRole.VIEWER, ""),
+        ("0000000c", TokenRole.DEPLOYER, "blog"),
+    ):
+        api.world.do(c.CreateToken(id_, secret_hash(TOKEN.secret), role, app=app))
+        logins[app] = {"Authorization": f"Bearer {format_api_token(ApiToken(id_, TOKEN.secret))}"}
+    bundle = image(OWN)
+    digest = digest_of(bundle.data)
+    assert (await push(api.client, "shop/cube-files", "shop.x", bundle, **LOGIN)).status == 201
+
+    async def submit(name: str, source: str, login: dict[str, str]) -> tuple[int, str]:
+        mounts = [{"type": "files", "source": source, "target": "/x"}]
+        job = {"name": name, "type": "service", "groups": {"g": {"image": "x", "mounts": mounts}}}
+        response = await api.client.post("/v1/jobs", json=job, headers=login)
+        return response.status, await response.text()
+
+    assert (await submit("shop", f"shop/cube-files@{digest}", LOGIN))[0] == 201
+    for source in (f"shop/cube-files@{digest}", f"blog/cube-files@{digest}", "shop/cube-files@x"):
+        status, text = await submit("blog", source, logins["blog"])
+        assert status == 422 and "does not have the files" in text
+    for login in logins.values():
+        for path in (f"blobs/{digest_of(OWN)}", f"manifests/{digest}", "manifests/shop.x"):
+            response = await api.client.get(f"/v2/shop/cube-files/{path}", headers=login)
+            assert response.status == 404
+        for path in ("images", "jobs/shop", "jobs/shop/versions", "events"):
+            assert (
+                digest[7:19]
+                not in await (await api.client.get(f"/v1/{path}", headers=login)).text()
+            )

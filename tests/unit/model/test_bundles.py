@@ -12,9 +12,11 @@ import pytest
 
 from cube.cli.files import bundles as sending
 from cube.drivers.docker.storage.bundles import PackReader
+from cube.drivers.docker.storage.edits import EditFinder
 from cube.model.errors import DriverFailed
 from cube.model.images.repository import Blob
 from cube.model.storage.bundles import Listing, encode_listing, parse_listing
+from cube.model.storage.copies import MANIFEST, encode_manifest, record_of
 from cube.model.storage.surveys import roots_of
 
 EMPTY = hashlib.sha256(b"").hexdigest()
@@ -104,3 +106,19 @@ def test_survey_reads_few_archives_that_contain_all_names(
     names: list[str], roots: list[str]
 ) -> None:
     assert roots_of(names) == roots
+
+
+def test_large_copy_is_unchanged_until_a_look_after_its_task_has_ended_finds_a_write(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "link").symlink_to("empty")
+    files = {f"{n}": b"x" for n in range(1000)} | {"large": bytes(5 << 20), "\udcff": b""}
+    listing_of(tmp_path, files)
+    found = [(name, os.lstat(tmp_path / name)) for name in ("empty", "link", *files)]
+    entries = sending.make_bundle(tmp_path, found, 0o755).listing.entries
+    (tmp_path / MANIFEST).write_bytes(encode_manifest({e.name: record_of(e) for e in entries}))
+    finder = EditFinder()
+    assert finder.is_unchanged(str(tmp_path), {"task"})
+    (tmp_path / "500").write_bytes(b"written")
+    assert not finder.is_unchanged(str(tmp_path), set())

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
+from cube.model.ids import JobId
 from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, Repository, short
-from cube.model.job import DriverName
+from cube.model.job import DriverName, MountSpec, MountType
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import repositories
@@ -260,3 +261,24 @@ def test_push_is_rejected_when_the_repository_or_image_or_blob_limit_is_reached(
         push(machine, 5, "")
         push(machine, 6, "")
     assert len(stored_images(machine)) == 3
+
+
+def test_bundles_stay_while_a_version_uses_them_and_for_an_hour_after_their_push() -> None:
+    machine = Machine()
+
+    def deploy(number: int, at_ms: int) -> list[int]:
+        mount = MountSpec(MountType.FILES, "/x", f"shop/cube-files@{digest(number)}", True)
+        one = group(driver=DriverName.DOCKER, image="web", mounts=(mount,))
+        machine.do(c.SubmitJob(job("shop", {"web": one}), JobId("job")), at_ms=at_ms)
+        return [
+            int(one.digest[7:15], 16)
+            for one in machine.state.repositories["shop/cube-files"].images
+        ]
+
+    for number in range(1, 6):
+        machine.do(c.PushImage("shop/cube-files", f"shop.{number}", image(number), 2))
+    now_ms = machine.next_ms()
+    deploy(1, now_ms)
+    assert deploy(2, now_ms) == [1, 2, 3, 4, 5]
+    assert deploy(3, now_ms + 3_600_001) == [1, 2, 3]
+    assert "is used by shop (v1)" in remove(machine, digest(1), "shop/cube-files")
