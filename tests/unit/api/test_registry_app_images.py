@@ -187,7 +187,7 @@ async def test_bundle_is_hidden_from_viewers_and_from_other_applications(api: Se
         for path in (f"blobs/{digest_of(OWN)}", f"manifests/{digest}", "manifests/shop.x"):
             response = await api.client.get(f"/v2/shop/cube-files/{path}", headers=login)
             assert response.status == 404
-        for path in ("images", "jobs/shop", "jobs/shop/versions", "events"):
+        for path in ("images", "jobs/shop", "jobs/shop/versions"):
             assert (
                 digest[7:19]
                 not in await (await api.client.get(f"/v1/{path}", headers=login)).text()

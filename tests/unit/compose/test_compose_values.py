@@ -63,7 +63,7 @@ def test_malformed_or_missing_required_variable_is_reported(text: str, problem: 
 
 
 def test_total_size_of_interpolated_values_is_limited() -> None:
-    tree = {"services": {"web": {"image": "x", "labels": ["$LONG" * 1000, "$LONG" * 1000]}}}
+    tree = {"services": {"web": {"image": "x", "labels": ["$LONG" * 1000] * 5}}}
     surroundings = around(VARIABLES)
     assert "too long once variables are replaced" in " ".join(errors(tree, surroundings).values())
 
@@ -168,7 +168,7 @@ def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> N
         ('A="x\n"y/z', 'a.env:2: "y/z" is not NAME=VALUE'),
         ("A=${", "a.env:1: "),
         ("A=${ 1}", "begins no variable"),
-        ("A=x\n" * 30_000, "bytes long"),
+        ("A=x\n" * 140_000, "bytes long"),
         ("\xa7=x", "is not NAME=VALUE"),
     ],
 )  # fmt: skip

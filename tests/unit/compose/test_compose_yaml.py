@@ -188,7 +188,7 @@ LAUGHS = "a: &a [x,x,x,x,x,x,x,x,x]\n" + "".join(
     ("text", "problem"),
     [
         (LAUGHS, "too large once its aliases are written out"),
-        ("a: &a " + "x" * 200_000 + "\nb: [" + "*a," * 9 + "]", "too large once"),
+        ("a: &a " + "x" * 200_000 + "\nb: [" + "*a," * 21 + "]", "too large once"),
         ("a: &a {x: y}\nb: {<<: [" + "*a," * NODES_MAX + "]}", "too large once"),
         ("a: [" + "1," * NODES_MAX + "]", "too large once"),
         ("[" * 100_000, "nest"),

@@ -52,7 +52,7 @@ def file(name: str, mode: int = 0o644, size: int = 0) -> list[object]:
 def test_listing_that_could_escape_or_fill_the_disk_or_read_other_blobs_is_rejected(
     listing: object,
 ) -> None:
-    with pytest.raises(ValueError, match="."):
+    with pytest.raises(ValueError, match=r"invalid|Invalid|wrong|too large|not part"):
         parse_listing(json.dumps(listing).encode(), [PACK])
 
 
@@ -81,7 +81,7 @@ def test_changed_file_changes_one_pack_and_reading_it_fetches_only_that(
         reader = PackReader(listing, lambda pack: iter([packs[pack][:7], packs[pack][7:]]))
         for entry in listing.entries[::step]:
             assert b"".join(reader.read(entry)) == files[entry.name]
-    reader = PackReader(listing, lambda pack: iter([{changed: packs[changed]}[pack]]))
+    reader = PackReader(listing, lambda pack: map({changed: packs[changed]}.__getitem__, [pack]))
     assert b"".join(reader.read(listing.entries[50])) == bytes(50)
     with pytest.raises(DriverFailed, match="damaged"):
         list(

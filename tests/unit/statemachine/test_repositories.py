@@ -266,10 +266,10 @@ def test_push_is_rejected_when_the_repository_or_image_or_blob_limit_is_reached(
 def test_bundles_stay_while_a_version_uses_them_and_for_an_hour_after_their_push() -> None:
     machine = Machine()
 
-    def deploy(number: int, at_ms: int) -> list[int]:
+    def deploy(number: int) -> list[int]:
         mount = MountSpec(MountType.FILES, "/x", f"shop/cube-files@{digest(number)}", True)
         one = group(driver=DriverName.DOCKER, image="web", mounts=(mount,))
-        machine.do(c.SubmitJob(job("shop", {"web": one}), JobId("job")), at_ms=at_ms)
+        machine.do(c.SubmitJob(job("shop", {"web": one}), JobId("job")))
         return [
             int(one.digest[7:15], 16)
             for one in machine.state.repositories["shop/cube-files"].images
@@ -277,8 +277,8 @@ def test_bundles_stay_while_a_version_uses_them_and_for_an_hour_after_their_push
 
     for number in range(1, 6):
         machine.do(c.PushImage("shop/cube-files", f"shop.{number}", image(number), 2))
-    now_ms = machine.next_ms()
-    deploy(1, now_ms)
-    assert deploy(2, now_ms) == [1, 2, 3, 4, 5]
-    assert deploy(3, now_ms + 3_600_001) == [1, 2, 3]
+    deploy(1)
+    assert deploy(2) == [1, 2, 3, 4, 5]
+    machine.now_ms += 3_600_001
+    assert deploy(3) == [1, 2, 3]
     assert "is used by shop (v1)" in remove(machine, digest(1), "shop/cube-files")
