@@ -35,11 +35,11 @@ ACCOUNTS = {"root": 0, "www-data": 33, "mysql": 997, "redis": 998, "postgres": 9
 class BaseImage:
     packages: tuple[str, ...]
     config: dict[str, Any] = field(default_factory=dict)  # as in the OCI image specification
+    setup: str = ""  # a bash script, which runs on this machine in the image's root directory
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
 MARIADB, SQLITE = "base/mariadb:10", "base/sqlite:3"
-RABBITMQ, CELERY = "base/rabbitmq:3", "base/celery:5"
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
@@ -67,30 +67,22 @@ IMAGES = {
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
     MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
     SQLITE: BaseImage(("sqlite3",)),
-    RABBITMQ: BaseImage(
-        ("rabbitmq-server", "sed", "grep", "hostname", "bash", "netbase"),
-        {
-            "Env": [*ENVIRONMENT, "HOME=/var/lib/rabbitmq", "RABBITMQ_LOGS=-"],
-            "Volumes": {"/var/lib/rabbitmq": {}},
-            "Cmd": ["/usr/lib/rabbitmq/bin/rabbitmq-server"],
-        },
-    ),
-    CELERY: BaseImage(("python3-celery", "python3-redis")),
 }
 
 
-def import_image(engine: str, name: str) -> None:
-    """Import one of the images in IMAGES into a Docker engine.
+def import_image(engine: str, name: str, images: dict[str, BaseImage] = IMAGES) -> None:
+    """Import one of the images into a Docker engine.
 
     The first call on a machine downloads the packages.
     """
-    _run("docker", "--host", engine, "load", "--input", _cached(name))
+    _run("docker", "--host", engine, "load", "--input", _cached(name, images[name]))
 
 
-def _cached(name: str) -> Path:
+def _cached(name: str, image: BaseImage) -> Path:
     recipe = b"".join(path.read_bytes() for path in (Path(__file__), REQUIREMENTS, ENTRYPOINT))
     cache = Path.home() / ".cache" / "cube-tests" / hashlib.sha256(recipe).hexdigest()[:12]
-    archive = cache / f"{name.replace('/', '-').replace(':', '-')}.tar"
+    digest = hashlib.sha256(repr(image).encode()).hexdigest()[:12]
+    archive = cache / f"{name.replace('/', '-').replace(':', '-')}-{digest}.tar"
     if archive.exists():
         return archive
     cache.mkdir(parents=True, exist_ok=True)
@@ -99,14 +91,15 @@ def _cached(name: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not archive.exists():
             tree = Path(work, "tree")
-            _unpack(IMAGES[name].packages, Path(work), tree, cache / "lists")
+            _unpack(image.packages, Path(work), tree, cache / "lists")
             _configure(name, tree)
-            _pack(name, tree, Path(f"{archive}.new"))
+            _run("bash", "-euc", image.setup, cwd=tree)
+            _pack(name, image.config, tree, Path(f"{archive}.new"))
             Path(f"{archive}.new").rename(archive)
     return archive
 
 
-def _pack(name: str, tree: Path, archive: Path) -> None:
+def _pack(name: str, config: dict[str, Any], tree: Path, archive: Path) -> None:
     """Write the image as `docker save` would. Like a pulled image, it has one digest on all hosts."""
     work = tree.parent
     _run("tar", "-cf", work / "layer.tar", "-C", tree, ".")
@@ -116,7 +109,7 @@ def _pack(name: str, tree: Path, archive: Path) -> None:
         "architecture": _run("dpkg", "--print-architecture").strip(),
         "os": "linux",
         "created": CREATED,
-        "config": {"Env": ENVIRONMENT} | IMAGES[name].config,
+        "config": {"Env": ENVIRONMENT} | config,
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
         "history": [{"created": CREATED}],
     }
@@ -188,5 +181,5 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 if __name__ == "__main__":  # .ci/install fills the cache, so that no test has to wait for it
-    for image in (POSTGRES, REDIS, NGINX, DJANGO):
-        _cached(image)
+    for tag in (POSTGRES, REDIS, NGINX, DJANGO):
+        _cached(tag, IMAGES[tag])
