@@ -102,6 +102,7 @@ VALUES: dict[str, Any] = {
     "user": "u", "working_dir": "/w", "replicas": 2, "mode": "global", "placement":
     {"max_replicas_per_node": 1}, "resources": {"limits": {"pids": 9}}, "restart_policy":
     {"condition": "none"}, "update_config": {"order": "start-first"}, "failure_action": "pause",
+    "endpoint_mode": "dnsrr",
     "monitor": "3s", "order": "start-first", "parallelism": 2, "constraints": ["node.id==a"],
     "max_replicas_per_node": 1, "preferences": [{"spread": "node.labels.z"}],
     "spread": "node.labels.z", "limits": {"pids": 9}, "reservations": {"memory": "70m"},
