@@ -94,10 +94,8 @@ def test_invalid_or_missing_env_files_are_reported(tmp_path: Path) -> None:
     (tmp_path / "web.env").unlink()
     done = cube_alone("job", "validate", str(file), cwd=tmp_path, TAG="1")
     assert 'services.web.env_file[0]: there is no file "web.env" in ' in done.err
-    (tmp_path / "web.env").write_text("A=b\n" * 20_000)
-    assert (
-        "web.env: is 80000 bytes long" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
-    )
+    (tmp_path / "web.env").write_text("A=b\n" * 200_000)
+    assert "at most 524288 are read" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
     (tmp_path / "web.env").unlink()
     (tmp_path / "web.env").mkdir()
     assert "cannot read " in cube_alone("job", "validate", str(file), cwd=tmp_path).err
