@@ -60,7 +60,7 @@ def _families(spec: JobSpec) -> dict[str, _Family]:
         is_lasting = not (group.one_shot or group.everywhere or group.disposable)
         if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
             by_image.setdefault(repository(canonical(group.image)), []).append(name)
-    found = {}
+    found: dict[str, _Family] = {}
     for names in by_image.values():
         if len(members_of(spec, names)) > 1:
             own = {name: _own_storage(spec, name, names) for name in names}

@@ -7,6 +7,7 @@ target has one.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node
@@ -24,7 +25,8 @@ from cube.model.storage.standbys import (
 from cube.model.volume_claims import everywhere_claims
 from cube.model.volume_options import has_options, options_of_set
 from cube.model.volume_sets import VolumeSet, sets_on, standby_limit
-from cube.scheduler.move_targets import best_target, move_obstacles
+from cube.scheduler import peers
+from cube.scheduler.move_targets import best_target, move_obstacles, slots_in_use
 from cube.scheduler.standby_room import with_siblings
 
 # Rounds that fail for these reasons would fail on any target.
@@ -83,18 +85,31 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     """
     standby = _standby_of(state, volume_set)
     present = None if standby is None else state.nodes.get(standby.target)
+    worse: set[NodeId] = set()
     if standby is not None and present and _is_good(state, volume_set, standby, present, now_ms):
-        return present
+        # Peers may have arrived on the node since it was chosen.
+        worse = _as_crowded(state, volume_set, present)
+        if len(worse) == len(state.nodes):
+            return present
     source = state.nodes.get(volume_set.node_id)
     if source is None or not everywhere_claims(state).keys().isdisjoint(volume_set.names):
         return present  # a group on every node has its own volume of that name there
     excluded = {
         node.id
         for node in state.nodes.values()
-        if node is present or node.facts.advertise == source.facts.advertise
+        if node is present or node.id in worse or node.facts.advertise == source.facts.advertise
     }
     state = with_siblings(state, volume_set, is_kept=False)
     return best_target(state, volume_set, now_ms, excluded=excluded) or present
+
+
+def _as_crowded(state: ClusterState, volume_set: VolumeSet, target: Node) -> set[NodeId]:
+    """Return the set's own node, and those with at least as many members of its quorum as `target`."""
+    counts: Counter[NodeId] = Counter()
+    for job, name, _ in slots_in_use(state, volume_set):
+        counts += peers.crowding(state, job, name)[0]
+    limit = counts[target.id]
+    return {one for one in state.nodes if one == volume_set.node_id or counts[one] >= limit}
 
 
 def _standby_of(state: ClusterState, volume_set: VolumeSet) -> Standby | None:

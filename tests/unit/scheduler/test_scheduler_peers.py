@@ -26,12 +26,15 @@ from cube.model.job import (
     MountType,
     Placement,
     UpdatePolicy,
+    VolumeOptions,
 )
 from cube.model.lifecycle import Desired, Health, TaskState
+from cube.model.outcome import Done
 from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.model.volume_sets import sets_on
 from cube.scheduler.move_targets import best_target
+from cube.scheduler.standbys import next_change
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
 
@@ -144,6 +147,22 @@ def test_move_prefers_a_busy_node_to_one_with_a_peer() -> None:
     (source,) = used - {cluster.node("a")}
     target = best_target(cluster.state, sets_on(cluster.state, source)[0], cluster.now_ms)
     assert target is not None and target.id not in used
+
+
+def test_standby_leaves_a_node_on_which_a_peer_has_arrived() -> None:
+    cluster, options = Quorum(), {"etcd1": VolumeOptions(standby_ms=60_000)}
+    groups = members(1, placement=on("a"))
+
+    def assign() -> str:
+        cluster.submit(job("db", groups, volumes=options))
+        cluster.roll()
+        while change := next_change(cluster.state, cluster.node("a"), 0, str(cluster.state.index)):
+            assert cluster.do(change) == Done()
+        return cluster.state.name_of_node(cluster.state.storage.standbys[0].target)
+
+    assert assign() == "b"
+    groups = groups | {"etcd2": member("e2", placement=on("b"))}
+    assert assign() == "c"
 
 
 @pytest.mark.parametrize("make", [members, chain])

@@ -44,11 +44,11 @@ def site(*more: MountSpec, shared: bool = False, **changes: Any) -> GroupSpec:
 
 
 class Shop(Cluster):
-    """A cluster that acts as the driver of its nodes. `changed` says what they find in the files."""
+    """A cluster that acts as the driver of its nodes. `is_edited` says what they find in the files."""
 
     def __init__(self, **groups: GroupSpec) -> None:
         super().__init__("a", "b", "c")
-        self.changed = False
+        self.is_edited = False
         self.do(StoreVersion(StoredKind.CONFIG, "index", b"hello", 5))
         self.submit(job("shop", groups or {"g": site()}))
         self.roll()
@@ -90,7 +90,7 @@ class Shop(Cluster):
         return dict.fromkeys(names, Contents.FILLED)
 
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
-        return set() if self.changed else set(names)
+        return set() if self.is_edited else set(names)
 
     async def propose(self, body: c.Body, *, actor: str = "") -> Proposed:
         return Proposed(outcome=self.do(body), index=0)
@@ -123,7 +123,7 @@ def test_task_starts_elsewhere_if_a_drain_could_not_move_its_files() -> None:
 
 def test_task_that_has_changed_a_file_waits_for_its_node() -> None:
     shop = Shop()
-    shop.changed = True
+    shop.is_edited = True
     shop.look()
     shop.lose_home()
     assert shop.hosts() == []
@@ -132,7 +132,7 @@ def test_task_that_has_changed_a_file_waits_for_its_node() -> None:
 def test_write_that_was_never_reported_is_kept_and_pointed_out() -> None:
     shop = Shop()
     shop.lose_home()
-    shop.changed = True
+    shop.is_edited = True
     shop.bring_back()
     assert shop.deleted_later() == []
     (warning,) = missing_data_warnings(shop.state)
@@ -170,6 +170,11 @@ def test_forecast_expects_a_new_job_with_project_files_to_come_back() -> None:
     assert host.jobs[0].outcome == "comes_back"
 
 
+def replace_by_pipe(file: Path) -> None:
+    file.unlink()
+    os.mkfifo(file)
+
+
 def replace_by_link(file: Path) -> None:
     file.rename(elsewhere := file.parents[2] / "elsewhere")
     file.symlink_to(elsewhere)
@@ -185,7 +190,7 @@ def replace_by_link(file: Path) -> None:
         (lambda file: file.write_text("hello again"), False),
         (lambda file: file.unlink(), False),
         (lambda file: (file.parent / ".installed").touch(), False),
-        (lambda file: (file.unlink(), os.mkfifo(file)), False),
+        (replace_by_pipe, False),
         (lambda file: (file.parents[1] / MANIFEST).unlink(), False),
         (replace_by_link, False),
     ],
