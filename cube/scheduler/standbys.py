@@ -108,7 +108,8 @@ def _as_crowded(state: ClusterState, volume_set: VolumeSet, target: Node) -> set
     counts: Counter[NodeId] = Counter()
     for job, name, _ in slots_in_use(state, volume_set):
         counts += peers.crowding(state, job, name)[0]
-    limit = counts[target.id]
+    if not (limit := counts[target.id]):
+        return set(state.nodes)
     return {one for one in state.nodes if one == volume_set.node_id or counts[one] >= limit}
 
 

@@ -149,6 +149,7 @@ def _view(
         failover=failover_view(unseen[-1]) if unseen else None,
         target=volume.target,
         missing=bool(data.missing_since_ms),
+        unchanged=data.is_unchanged,
     )
 
 

@@ -184,6 +184,8 @@ def _document(
 
 
 def _loss_code(volume: VolumeView) -> str:
+    if volume.unchanged:
+        return "nothing"
     if volume.is_standby_newest:
         return "since_standby"
     return "everything" if volume.backup is None else "since_backup"
@@ -225,7 +227,7 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         "–" if volume.lost else _size(disks, volume.node_name, volume.engine_name),
         _standby_cell(style, volume.standby),
         backup,
-        loss,
+        "lose nothing" if volume.unchanged else loss,
         age(volume.created_at),
     ]
 

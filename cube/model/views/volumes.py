@@ -96,7 +96,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
 
     `standby` is null if the volume has none and needs none. `failover` is the volume's newest
     failover that has not been acknowledged. `target` is the path of an anonymous volume, and
-    `missing` is true if the data has vanished from the node.
+    `missing` is true if the data has vanished from the node. An `unchanged` volume holds only the
+    project's files, which any node can get again.
     """
 
     name: str
@@ -118,6 +119,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     failover: FailoverView | None = None
     target: str = ""
     missing: bool = False
+    unchanged: bool = False
 
     @property
     def is_standby_newest(self) -> bool:

@@ -84,7 +84,9 @@ def _obstacle(
     if common := sorted(volume for volume, users in linked.items() if users > 1):
         return f"do not share volume {common[0]} between services, because it ties them to one node"
     if all(counts[one.id] + 1 >= count for one in state.nodes.values() if one.accepts_tasks):
-        return f"add a node; cube why {job.name} then shows what to move"
+        is_closed = not all(one.accepts_tasks for one in state.nodes.values())
+        first = "make another node available (cube node ls)" if is_closed else "add a node"
+        return f"{first}; cube why {job.name} then shows what to move"
     if any(group.placement.constraints for group in groups):
         return "relax their placement constraints, or make another node match them"
     if any(mount.create for group in groups for mount in group.mounts):

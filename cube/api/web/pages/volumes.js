@@ -133,7 +133,8 @@ function Measure({ node, copies, onSizes }) {
 }
 
 // As in cube/cli/commands/volume_list.py.
-function loss({ backup, standby }) {
+function loss({ backup, standby, unchanged }) {
+  if (unchanged) return "lose nothing";
   const at = standby?.good_until;
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
   if (standby.outlook) return `lose writes after ${at.slice(0, 19).replace("T", " ")} UTC`;
