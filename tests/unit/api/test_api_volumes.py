@@ -47,7 +47,7 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
             "backup": None, "backup_failure": None, "backup_interval": 0, "operation": None,
             "engine_name": "data",
             "standby": None,
-            "failover": None, "target": "", "missing": False,
+            "failover": None, "target": "", "missing": False, "unchanged": False,
         }  # fmt: skip
         api.world.do(c.StopJob("shop"))
         (task,) = api.world.state.tasks.values()
