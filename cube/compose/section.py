@@ -16,12 +16,13 @@ from cube.compose.placed import PlacedErrors, place
 from cube.compose.preparation import Build, BundleToSend, ValueToStore
 from cube.compose.surroundings import ProjectInputs
 from cube.model import units
+from cube.model.job import ENV_MAX
 from cube.model.parsing import tree_reader
 from cube.model.parsing.tree_reader import INTEGER_MAX, join, kind, shown, spelling_hint
 from cube.model.parsing.tree_text import limited_int
 from cube.model.storage.stored_values import StoredRef
 
-ITEMS_MAX = 512  # maximum number of items in any list in a compose file
+ITEMS_MAX = 512  # maximum number of items in a list, other than variables
 TEXT_CHARS_MAX = 64 * 1024
 NOTES_MAX = 200  # maximum number of notes of each weight
 
@@ -325,8 +326,8 @@ class ComposeSection:
         if not isinstance(value, list):
             self.error(key, f"must be a list, not {kind(value)}")
             return []
-        if len(value) > ITEMS_MAX:
-            self.error(key, f"has {len(value)} members; at most {ITEMS_MAX} are accepted")
+        if len(value) > _items_max(key):
+            self.error(key, f"has {len(value)} members; at most {_items_max(key)} are accepted")
             return []
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
@@ -378,8 +379,8 @@ class ComposeSection:
             return None
         result: dict[str, str | None] = {}
         if isinstance(value, dict):
-            if len(value) > ITEMS_MAX:
-                self.error(key, f"has {len(value)} entries; at most {ITEMS_MAX} are accepted")
+            if len(value) > _items_max(key):
+                self.error(key, f"has {len(value)} entries; at most {_items_max(key)} are accepted")
                 return result
             for name, inner in value.items():
                 result[name] = as_text(inner)
@@ -426,6 +427,10 @@ class ComposeSection:
         elif value is not None:
             for name, inner in value.items():
                 yield join(self.at(key), name), name, inner
+
+
+def _items_max(key: str) -> int:
+    return ENV_MAX if key == "environment" else ITEMS_MAX
 
 
 def is_process(service: ComposeSection) -> bool:

@@ -191,7 +191,7 @@ ONE_ERROR = [
     ),
     (GROUP + "env = { CUBE_TASK_NAME = 'x' }", "groups.g.env.CUBE_TASK_NAME", "Cube itself"),
     (GROUP + "env = { CUBE_FENCE = '1' }", "groups.g.env.CUBE_FENCE", "Cube itself"),
-    (GROUP + f"env = {{ A = '{'x' * 65000}', B = '{'x' * 65000}' }}", "groups.g.env", "65536"),
+    (GROUP + f"env = {{ A = '{'x' * 66000}' }}", "groups.g.env.A", "65536"),
     (GROUP + 'user = "a b"', "groups.g.user", "user:group"),
     (GROUP + 'working_dir = "data"', "groups.g.working_dir", "absolute path"),
     (GROUP + 'working_dir = "/a/../b"', "groups.g.working_dir", ".."),

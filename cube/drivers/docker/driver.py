@@ -518,13 +518,13 @@ class DockerDriver:
                 self._rescan_soon()
                 raise
             self._files.remove(task_id)
-            await self._file_mounts.bundles.release(self._engine, task_id)
             self._guards.release(task_id)
             self._commands.forget(task_id)
             self._confinement.forget(task_id)
             self._networks.sweep_soon()
             if not keep_logs:
                 self._attempts.pop(task_id, None)
+        await self._file_mounts.bundles.release(self._engine, task_id)
 
     async def kept(self) -> list[TaskId]:
         """Return the removed tasks whose logs are still stored. See cube.ports.kept.OutputKeeper."""

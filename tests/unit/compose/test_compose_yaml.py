@@ -11,7 +11,7 @@ from cube.compose import yamltext
 from cube.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_documents
 from cube.model.errors import BadConfig
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX
-from tests.unit.compose.composing import composed, errors
+from tests.unit.compose.composing import around, composed, errors
 
 
 def problems(text: str | bytes) -> list[tuple[str, str]]:
@@ -238,3 +238,13 @@ def test_huge_integers_are_kept_as_strings(digits: str) -> None:
 
 def test_yaml_wrapper_module_is_imported() -> None:
     assert yamltext.__name__ in sys.modules
+
+
+@pytest.mark.parametrize(
+    ("line", "use"), [("  V{0}: ${{V{0}:-{0}}}", "{<<: *all}"), ("  - V{0}={0}", "*all")]
+)
+def test_dozen_services_share_hundreds_of_variables_through_an_anchor(line: str, use: str) -> None:
+    variables = "\n".join(line.format(n) for n in range(1000))
+    services = "".join(f"  s{n}: {{image: x, environment: {use}}}\n" for n in range(12))
+    spec = composed(f"x-all: &all\n{variables}\nservices:\n{services}", around()).spec
+    assert spec.groups["s11"].env == {f"V{n}": str(n) for n in range(1000)}

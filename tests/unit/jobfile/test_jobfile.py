@@ -301,6 +301,18 @@ def test_error_list_for_a_job_file_with_many_bad_keys_is_truncated() -> None:
     assert len(str(found)) < 100_000
 
 
+@pytest.mark.parametrize(
+    ("groups", "variables", "limit"), [(1, 9, "at most 524288"), (9, 8, "at most 4194304")]
+)
+def test_job_with_too_many_bytes_of_variables_is_rejected(
+    groups: int, variables: int, limit: str
+) -> None:
+    group = {"image": "i", "env": {f"V{n}": "x" * 65_000 for n in range(variables)}}
+    tree = {"name": "j", "type": "service", "groups": {f"g{n}": group for n in range(groups)}}
+    with pytest.raises(BadConfig, match=limit):
+        parse_tree(tree)
+
+
 def test_job_too_large_for_a_raft_log_entry_is_rejected() -> None:
     group = {"image": "i", "command": ["x" * 60_000]}
     tree = {"name": "j", "type": "service", "groups": {f"g{n}": group for n in range(6)}}
