@@ -93,9 +93,9 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
 
     # Another checkout has other times, and its absolute links differ.
     other = shutil.copytree(project, tmp_path / "other/large", True, copy_function=shutil.copy)
-    for top in (other / "site", other / "conf"):
-        (top / "absolute").unlink()
-        (top / "absolute").symlink_to(top / "tool")
+    for copy in (other / "site", other / "conf"):
+        (copy / "absolute").unlink()
+        (copy / "absolute").symlink_to(copy / "tool")
     again = cluster.cube("run", str(other / "compose.yaml")).stderr
     assert "large v1 is unchanged" in again and "sent " not in again
 
