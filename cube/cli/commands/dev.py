@@ -327,7 +327,7 @@ def _print_drivers(client: Client) -> None:
 
 
 def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
-    from cube.cli.files.bundles import send_bundles
+    from cube.cli.images.bundles import send_bundles
 
     send_bundles(client, first.to_send)
     store(client, first.name, first.to_store)

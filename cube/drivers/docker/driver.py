@@ -619,6 +619,8 @@ class DockerDriver:
         return await self._engine.call(find)
 
     async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
+        # A half-finished copy would look like a task's changes.
+        names = [name for name in names if name not in self._file_mounts.bundles.filling]
         return await self._engine.call(partial(contents.contents_by_name, names=names))
 
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:

@@ -11,7 +11,6 @@ A mount of type `files` names a bundle as REPOSITORY@DIGEST.
 from __future__ import annotations
 
 import enum
-import os
 import re
 from collections.abc import Iterable, Iterator
 
@@ -89,20 +88,28 @@ def bundles_in(spec: JobSpec) -> Iterator[tuple[str, str]]:
                 yield split_source(mount.source)
 
 
+def path_bytes(name: str) -> bytes:
+    return name.encode(errors="surrogateescape")
+
+
+def path_text(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")
+
+
 def escape(name: str) -> str:
     """Return a path in a form that JSON can hold, although it may not be UTF-8."""
     is_plain = name.isprintable() and not name.startswith("/")
-    return name if is_plain else f"/{os.fsencode(name).hex()}"
+    return name if is_plain else f"/{path_bytes(name).hex()}"
 
 
 def unescape(text: str) -> str:
     escaped = _ESCAPED.fullmatch(text)
-    return os.fsdecode(bytes.fromhex(escaped[1])) if escaped else text
+    return path_text(bytes.fromhex(escaped[1])) if escaped else text
 
 
 def is_inner_name(name: str) -> bool:
     """Return True for a relative path that Linux accepts, and that has no `.` or `..` in it."""
-    data = os.fsencode(name)
+    data = path_bytes(name)
     parts = data.split(b"/")
     is_short = len(data) <= PATH_BYTES_MAX and max(map(len, parts)) <= PART_BYTES_MAX
     return is_short and b"\0" not in data and {b"", b".", b".."}.isdisjoint(parts)
@@ -156,7 +163,7 @@ def _is_valid(entry: Entry) -> bool:
         return False
     if entry.kind is EntryKind.FILE:
         return entry.size_bytes >= 0 and _HEX_DIGEST.fullmatch(entry.digest) is not None
-    target = os.fsencode(entry.target)
+    target = path_bytes(entry.target)
     has_target = 0 < len(target) <= PATH_BYTES_MAX and b"\0" not in target
     return not entry.size_bytes and has_target == (entry.kind is EntryKind.LINK)
 

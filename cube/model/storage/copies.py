@@ -15,7 +15,6 @@ from __future__ import annotations
 import enum
 import hashlib
 import itertools
-import os
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -113,12 +112,12 @@ def backup_name(name: str, digest: str) -> str:
     """Return the backup name for a task's copy of a file, used when there is a conflict."""
     parent, slash, last = name.rpartition("/")
     suffix = f".cube-saved-{digest[:8]}"
-    stem = os.fsdecode(os.fsencode(last)[: bundles.PART_BYTES_MAX - len(suffix)])
+    stem = bundles.path_text(bundles.path_bytes(last)[: bundles.PART_BYTES_MAX - len(suffix)])
     return f"{parent}{slash}{stem}{suffix}"
 
 
 def link_mark(target: str) -> str:
-    return digest_of(b"\0link\0" + os.fsencode(target))
+    return digest_of(b"\0link\0" + bundles.path_bytes(target))
 
 
 def mark_of(entry: Entry) -> str:

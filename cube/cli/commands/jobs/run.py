@@ -149,7 +149,7 @@ def _prepare(
 
         ensure_images(settings, files, read.builds, is_built=new.is_built)
     if read.to_send:
-        from cube.cli.files.bundles import send_bundles
+        from cube.cli.images.bundles import send_bundles
 
         send_bundles(settings.client, read.to_send)
     return adopt

@@ -39,7 +39,7 @@ from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage import bundles
 from cube.model.storage.anonymous import clean_path
 from cube.model.storage.bundles import Entry, EntryKind, Listing
-from cube.model.storage.copies import FILE_VOLUMES, is_file_volume
+from cube.model.storage.copies import FILE_VOLUMES, is_file_volume, volume_at
 from cube.model.storage.surveys import parents_of
 from cube.model.units import format_size
 
@@ -68,6 +68,7 @@ class Bundles:
         self._held: dict[TaskId, set[str]] = {}  # volumes that may have no container yet
         self._complete: set[tuple[str, str]] = set()  # names and creation times of volumes
         self._may_have_volumes = True
+        self.filling: frozenset[str] = frozenset()  # the volumes that a copy is writing to
 
     async def listings(self, launch: Launch) -> dict[str, Listing]:
         """Return the listings of the task's bundles by their source. May raise DriverFailed."""
@@ -149,7 +150,14 @@ class Bundles:
         """Run copy_files() for a task that has writable bundles."""
 
         def copy(client: Client, open_bundle: Callable[[str], OpenBundle]) -> Launch:
-            return copy_files(client, node_labels, launch, image, owner, open_bundle, self._lane)
+            volumes = (volume_at(one.copy_to, launch.mounts) for one in launch.mounts)
+            self.filling = frozenset(launch.copy_of(v.source).engine_name for v in volumes if v)
+            try:
+                return copy_files(
+                    client, node_labels, launch, image, owner, open_bundle, self._lane
+                )
+            finally:
+                self.filling = frozenset()
 
         return await self._call(engine, listings, copy)
 
