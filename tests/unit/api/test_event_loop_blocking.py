@@ -55,9 +55,9 @@ async def test_event_loop_keeps_running_while_request_body_is_parsed(
     decoded = tree_text.decoded
 
     # every parser starts by calling the function that this one replaces
-    def slow(data: bytes) -> str:
+    def slow(data: bytes, *limit: int) -> str:
         ticker.wait()
-        return decoded(data)
+        return decoded(data, *limit)
 
     monkeypatch.setattr("cube.model.parsing.tree_text.decoded", slow)
     monkeypatch.setattr("cube.compose.yamltext.decoded", slow)
