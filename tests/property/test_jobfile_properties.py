@@ -107,6 +107,8 @@ def mounts(draw: st.DrawFn, number: int, process: bool) -> dict[str, Any]:
         modes = st.sampled_from(["0400", "444", "0777"])
         tree |= draw(optional(mode=modes, uid=ids, gid=ids, read_only=st.just(True)))
         return tree | {"source": draw(NAMES)}
+    if kind is MountType.FILES:
+        return tree | {"source": f"{draw(NAMES)}/cube-files@sha256:{'0' * 64}"}
     if kind is MountType.VOLUME:
         tree["source"] = "v" + draw(NAMES)
     elif kind is MountType.BIND:
