@@ -14,7 +14,8 @@ from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.failovers import usable_copy
 from cube.model.job import JobType
-from cube.model.storage.volumes import Volume
+from cube.model.storage.copies import copied_volumes
+from cube.model.storage.volumes import Volume, shared_by, volumes_of
 from cube.model.units import format_duration, listed
 from cube.model.views.forecast import STAYS_DOWN, GroupForecastView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, volume_reference
@@ -195,8 +196,25 @@ def of_volumes(after: HostLoss, job: Job, name: str) -> Cause | None:
                     (volume, *others),
                     key=lambda one: state.storage.data_of(one.node_id, one.name).is_unchanged,
                 )
-                return _of_volume(after, job, name, cause)
+                return _of_sharing(after, job, name, cause) or _of_volume(after, job, name, cause)
     return None
+
+
+def _of_sharing(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause | None:
+    """Return the cause for a group that stays only because it shares something with the volume's user."""
+    groups = job.spec.groups
+    group, shared = groups[name], shared_by(groups[name])
+    users = [one for one, other in groups.items() if volume.name in volumes_of(other)]
+    users = users or ([volume.group] if volume.job == job.name and volume.group in groups else [])
+    if not shared or not users or name in users:
+        return None
+    link = next((one for one in shared if one in shared_by(groups[users[0]])), shared[0])
+    partners = [one for one, other in groups.items() if one != name and link in shared_by(other)]
+    cause = _of_volume(after, job, users[0], volume)
+    reason = f"it shares volume {link} with {listed(partners, NAMES_SHOWN_MAX)}, and {cause.reason}"
+    if _is_compose(job) and link in copied_volumes(group):
+        return Cause(reason, f"add :ro wherever those files are mounted, or {cause.fix}")
+    return Cause(reason, cause.fix)
 
 
 def _of_volume(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause:
@@ -210,6 +228,12 @@ def _of_volume(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause:
     if volume.target and not options.standby_ms:
         reason = f"its data in {volume.target} is in an anonymous volume on {home}"
         return Cause(reason, f"mount a named volume there in {mounts}, and give it a standby")
+    if not options.standby_ms and _is_compose(job) and volume.name.startswith(f"{job.name}."):
+        # A project's path has no entry under `volumes` that could ask for a standby.
+        fix = f"use a named volume in {mounts}, and give it a standby"
+        if any(volume.name in copied_volumes(one) for one in job.spec.groups.values()):
+            fix = f"add :ro wherever those files are mounted, or {fix}"
+        return Cause(f"volume {volume.name} is only on {home}", fix)
     if not options.standby_ms:
         return Cause(f"volume {volume.name} is only on {home}", both)
     return _of_standby(after, job, name, volume, volume_set)

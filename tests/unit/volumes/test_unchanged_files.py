@@ -147,10 +147,16 @@ def test_services_that_share_unchanged_files_move_together() -> None:
     assert {shop.state.tasks[task.id].desired for task in shop.first} == {Desired.STOP}
 
 
-def test_files_stay_with_the_data_of_a_service_that_shares_them() -> None:
-    shop = Shop(one=site(shared=True), two=site(DATA, shared=True))
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_files_stay_with_the_data_of_a_service_that_shares_them(is_read_only: bool) -> None:
+    volume, copy = site(shared=True).mounts
+    mounts = (msgspec.structs.replace(volume, read_only=is_read_only), copy)
+    shop = Shop(one=msgspec.structs.replace(site(), mounts=mounts), two=site(DATA, shared=True))
     host = forecast(shop.state, shop.now_ms, VOTERS, shop.node(shop.home)).hosts[0]
-    assert {one.reason for one in host.jobs[0].groups} == {f"volume data is only on {shop.home}"}
+    assert [one.reason for one in host.jobs[0].groups] == [
+        f"it shares volume shop.www with two, and volume data is only on {shop.home}",
+        f"volume data is only on {shop.home}",
+    ]
     shop.lose_home()
     assert shop.hosts() == []
 
