@@ -3,7 +3,7 @@
 Such paths do not exist on the nodes. If any service may write to the path, the mount becomes a
 volume named after the path, regardless of its contents. The files are copied into that volume
 (cube.model.storage.copies). If all services mount the path read-only, each file is shipped with the
-job and mounted individually.
+job and mounted individually. Peers do not share the volume (see own_copies.py).
 
 A mounted path below another one has a volume of its own, which is also mounted at its place in the
 outer path. All services therefore see the same files, without a host path that a task could
@@ -33,7 +33,7 @@ from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import NAME, StoredKind, StoredRef
 from cube.model.storage.volumes import plain_path
 
-FILES_MAX = 32  # a directory with more is a bundle, because each file takes one of 64 mounts
+FILES_MAX = 32  # a directory with more is a bundle, because each file takes a mount
 TAG_CHARS_MAX = 128
 _PLACEHOLDER_FILES = frozenset(
     {".gitkeep", ".gitignore", ".keep"}
@@ -72,8 +72,16 @@ def path_name(project: str, path: str) -> str:
     return storage_name(f"{project}.{path.replace('/', '_')}").rstrip("._-")
 
 
-def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) -> Mounts:
-    """Return the mounts that replace a bind mount of `source`.
+def own_copy_name(volume: str, group: str) -> str:
+    """Return the name of the volume that a group gets instead of one that it would share."""
+    stem = volume.removesuffix(FILE_VOLUME_SUFFIX)
+    return f"{stem}--{group}{volume.removeprefix(stem)}"
+
+
+def mounts_of(
+    reading: Reading, at: str, mount: dict[str, object], source: str, group: str
+) -> Mounts:
+    """Return the mounts that replace a group's bind mount of `source`.
 
     `mount` holds all fields except type and source. The result is empty if an error was recorded or
     the path still has to be inspected.
@@ -94,18 +102,15 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
             Weight.DANGER,
         )
         inner = {}
-    if inner and mount.get("read_only") and _is_written(reading, path):
-        # The engine cannot create a mount point in a read-only volume.
-        problem = f"is read-only, but services write to it and to {shown(min(inner))} separately"
-        reading.errors.add(at, problem, f"remove :ro, or let them all mount {shown(path)}")
-        return []
     mounts = _own_mounts(reading, at, mount, path, tuple(inner.values()))
+    for one in mounts:
+        if path in reading.copied_for_each and one["type"] == "volume":
+            one["source"] = name = own_copy_name(str(one["source"]), group)
+            if (other := reading.volumes.setdefault(name, path)) != path:
+                reading.errors.add(at, f"would be the volume {name}, as {shown(other)} is")
     for other, name in inner.items():
         target = posixpath.join(str(mount["target"]), name)
         deeper = tuple(n.removeprefix(f"{name}/") for n in inner.values() if _is_below(n, name))
-        if deeper and mount.get("read_only"):
-            problem = f"is read-only, but services write to {shown(other)} and to a part of it"
-            reading.errors.add(at, problem, "remove :ro")
         parts = _own_mounts(reading, at, {**mount, "target": target}, other, deeper)
         mounts += [{**part, _NESTED: target} for part in parts]
         sentence = f"{shown(other)} is mounted inside it, so it cannot be renamed or removed"
@@ -118,6 +123,20 @@ def _is_below(path: str, top: str) -> bool:
     if top == ".":
         return path.partition("/")[0] not in (".", "..")
     return path.startswith(f"{top}/") and not path.removeprefix(f"{top}/").startswith("..")
+
+
+def is_nested(reading: Reading, path: str) -> bool:
+    """Return True if the path's volume would be mounted inside another, or contain another."""
+    return any(
+        _is_below(path, other) or (_is_below(other, path) and _is_written(reading, other))
+        for other in reading.local_paths
+    )
+
+
+def has_content(mounted: LocalFiles) -> bool:
+    """Return True unless the path is only a place to which tasks will write."""
+    files = (file for name, file in mounted.files.items() if name not in _PLACEHOLDER_FILES)
+    return mounted.is_large or any(file.data for file in files)
 
 
 def is_within(name: str, tops: tuple[str, ...]) -> bool:
@@ -138,7 +157,8 @@ def _own_mounts(
 ) -> Mounts:
     """Return the mounts for a path, apart from the `inner` names that have their own volumes."""
     mounted = reading.inputs.mounted[path]
-    is_read_only = mount.get("read_only") is True and not _is_written(reading, path)
+    is_shared = _is_written(reading, path) and path not in reading.copied_for_each
+    is_read_only = mount.get("read_only") is True and not is_shared
     # Older runtimes cannot create mount points in a read-only tmpfs, so only its mode protects it.
     cover: Mounts = [{"type": "tmpfs", "target": str(mount["target"]).rstrip("/"), "mode": "0755"}]
     if mounted is None:
@@ -257,7 +277,7 @@ def _volume(
     if not files:
         sentence = f"{shown(path)} has no files yet: its data is in the volume {name}"
         reading.note(at, sentence, Weight.NOTE, _VOLUMES, shown(path))
-    elif not mount.get("read_only"):
+    elif not mount.get("read_only") and path not in reading.copied_for_each:
         reading.note(
             at,
             f"{shown(path)} is copied into the volume {name}, which keeps what tasks write to it",

@@ -46,7 +46,9 @@ def read_mounts(
     listed = _take_anonymous(section, group, _last_at_each_target(reading, listed))
     for path, mount in listed:
         beside = mount.pop("beside", None)
-        expanded = [mount] if beside is None else mounts_of(reading, path, mount, str(beside))
+        expanded = (
+            [mount] if beside is None else mounts_of(reading, path, mount, str(beside), group.name)
+        )
         mounts += expanded
         origins += [path] * len(expanded)
     for key, names in stored.items():
@@ -147,7 +149,12 @@ def _last_at_each_target(
 
 
 def listed_sources(service: object) -> list[tuple[str, bool]]:
-    """Return the volume key or path of each of a service's mounts, and whether it is writable.
+    """Return the volume key or path of each of a service's mounts, and whether it is writable."""
+    return [(source, is_writable) for source, _, is_writable in listed_mounts(service)]
+
+
+def listed_mounts(service: object) -> list[tuple[str, str, bool]]:
+    """Return the source and target of each of a service's mounts, and whether it is writable.
 
     Errors are not reported here, because read_mounts() reports them.
     """
@@ -156,14 +163,14 @@ def listed_sources(service: object) -> list[tuple[str, bool]]:
     for item in items if isinstance(items, list) else ():
         if isinstance(item, str):
             source, _, rest = item.partition(":")
-            sources.append((source, "ro" not in rest.partition(":")[2].split(",")))
+            target, _, options = rest.partition(":")
+            sources.append((source, target, "ro" not in options.split(",")))
         elif isinstance(item, dict):
             source = str(item.get("source"))
             if item.get("type") == "bind" and not source.startswith(("/", "~")):
                 source = f"./{source}"
-            sources.append(
-                (source, str(item.get("read_only")).lower() not in ("true", "yes", "y", "on"))
-            )
+            is_writable = str(item.get("read_only")).lower() not in ("true", "yes", "y", "on")
+            sources.append((source, str(item.get("target")), is_writable))
     return sources
 
 

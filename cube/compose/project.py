@@ -18,6 +18,7 @@ from cube.compose.hooks import add_pre_start_groups
 from cube.compose.mounts import collect_local_paths, sources_by_user
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Note, Weight, summarize_notes
+from cube.compose.own_copies import choose_own_copies
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, BundleToSend, ValueToStore
 from cube.compose.routes.sites import add_sites
@@ -32,8 +33,8 @@ from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
-    MOUNTS_MAX,
     NETWORK_FS_TYPES,
+    OLD_MOUNTS_MAX,
     JobSpec,
     MountSpec,
     MountType,
@@ -42,7 +43,7 @@ from cube.model.job import (
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.security.variables import embedded_values, may_be_password
-from cube.model.storage.stored_values import StoredKind
+from cube.model.storage.stored_values import NAMES_MAX, STORE_BYTES_MAX, StoredKind
 
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
 MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount
@@ -73,6 +74,7 @@ class Composed(msgspec.Struct, frozen=True):
     # maps each variable that the files use, but that has no value, to the consequence
     assumed: dict[str, str] = {}
     to_send: tuple[BundleToSend, ...] = ()
+    has_own_copies: bool = False  # peers get separate copies of a path; see own_copies.py
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -153,8 +155,7 @@ def parse_project(
                 [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} paths beside it")]
             )
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
-    has_too_many = any(len(mounts) > MOUNTS_MAX for _, mounts in reading.mounts())
-    if has_too_many and inputs.mounted and not inputs.bundles_all:
+    if inputs.mounted and not inputs.bundles_all and _has_many_files(reading):
         return parse_project(files, msgspec.structs.replace(given, bundles_all=True))
     builds = order_builds(reading, reading.builds)
     written = _spec(reading)
@@ -179,7 +180,15 @@ def parse_project(
         project,
         assumed | reading.assumed,
         tuple(reading.to_send.values()),
+        bool(reading.copied_for_each),
     )
+
+
+def _has_many_files(reading: Reading) -> bool:
+    """Return True if the files would take many of a group's mounts, or much of the cluster's store."""
+    sizes = [len(value.data) for value in reading.to_store.values()]
+    fills_store = len(sizes) > NAMES_MAX // 4 or sum(sizes) > STORE_BYTES_MAX // 4
+    return fills_store or any(len(mounts) > OLD_MOUNTS_MAX for _, mounts in reading.mounts())
 
 
 def _classified(reading: Reading, value: ValueToStore) -> ValueToStore:
@@ -283,6 +292,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     )
     # Include inactive services, so that enabling a profile does not change how a path is stored.
     collect_local_paths(reading)
+    choose_own_copies(reading)
     reading.put(("type",), type_, "x-cube.type")
     names: list[Name] = []
     for name in active_services:

@@ -19,7 +19,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
-from cube.model.job import HOOKS_MAX, MOUNTS_MAX, UNMASKED_PATHS, DockerOptions
+from cube.model.job import ANONYMOUS_VOLUMES_MAX, HOOKS_MAX, UNMASKED_PATHS, DockerOptions
 from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
 
@@ -178,7 +178,7 @@ DOCKER = Section(
     ),
     Key(
         "volumes",
-        type=Texts(MOUNTS_MAX, _VOLUME_PATH, 'write absolute paths: ["/data"]'),
+        type=Texts(ANONYMOUS_VOLUMES_MAX, _VOLUME_PATH, 'write absolute paths: ["/data"]'),
         applies=lambda options: options.volumes,
         help="Paths of anonymous volumes, in addition to the image's `VOLUME`s.",
         example='["/var/cache/app"]',

@@ -38,7 +38,9 @@ HOOKS_MAX = 16  # maximum number of hooks of each kind per group
 # container's limit to its node. No host can have more than PIDS_UNLIMITED processes.
 PIDS_MAX = 4_194_304
 PIDS_UNLIMITED = PIDS_MAX - 1
-MOUNTS_MAX = 64  # maximum number of mounts per group
+MOUNTS_MAX = 512  # maximum number of mounts per group; a project's writable path takes two
+ANONYMOUS_VOLUMES_MAX = 64  # maximum number of anonymous volumes per task
+OLD_MOUNTS_MAX = 64  # the limit of 0.3.0
 ENV_MAX = 10_000  # maximum number of environment variables per group
 ENV_BYTES_MAX = 512 * 1024  # maximum total size of a group's variable names and values
 ENV_VALUE_CHARS_MAX = 64 * 1024

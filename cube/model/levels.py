@@ -23,6 +23,7 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
 from cube.model.job import (
+    OLD_MOUNTS_MAX,
     PLAIN_JOB_BYTES_MAX,
     SHUTDOWN_DELAY_MS,
     UNMASKED_PATHS,
@@ -208,8 +209,10 @@ def usable(
 
 
 def _is_large(spec: JobSpec) -> bool:
-    """Return True if 0.3.0 would reject the job for its size or for its number of variables."""
+    """Return True if 0.3.0 would reject the job for its size, its variables or its mounts."""
     for group in spec.groups.values():
+        if len(group.mounts) > OLD_MOUNTS_MAX:
+            return True
         texts = (name + value for name, value in group.env.items() if isinstance(value, str))
         hooks = (*group.docker.post_start, *group.docker.pre_stop)
         count = max([len(group.env) + len(group.env_services), *(len(one.env) for one in hooks)])

@@ -12,7 +12,6 @@ or policy says otherwise.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
@@ -24,6 +23,7 @@ from cube.model.ids import NodeId
 from cube.model.images.references import canonical, repository
 from cube.model.job import JobSpec, JobType, PlacementPolicy
 from cube.model.lifecycle import TaskState
+from cube.model.numbering import unnumbered
 from cube.model.reasons import StopReason
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import Volume, plain_path, shared_by, written_by
@@ -36,7 +36,6 @@ from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 
 REPLICAS_MAX = 64  # a larger group is not a quorum
 QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
-_NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")  # as in etcd1, shard1a and node-b
 _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
 
 
@@ -119,7 +118,7 @@ def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
     """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
     by_stem: dict[str, list[str]] = {}
     for name in names:
-        by_stem.setdefault(_NUMBERING.sub("", name), []).append(name)
+        by_stem.setdefault(unnumbered(name), []).append(name)
     found = [one for one in by_stem.values() if len(members_of(spec, one)) >= QUORUM_MIN]
     rest = [name for one in by_stem.values() if one not in found for name in one]
     return [*found, rest] if rest else found

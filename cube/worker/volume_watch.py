@@ -16,7 +16,7 @@ from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
-from cube.model.job import MOUNTS_MAX, DriverName
+from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
 from cube.model.launch import Observation
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
@@ -183,7 +183,7 @@ class VolumeWatch:
         written: list[WrittenVolume] = []
         for task in tasks:
             volumes = found.get(task.id)
-            new = [one for one in volumes or () if one.is_written][:MOUNTS_MAX]
+            new = [one for one in volumes or () if one.is_written][:ANONYMOUS_VOLUMES_MAX]
             written += [WrittenVolume(task.id, one.target, one.engine_name) for one in new]
             if volumes == [] or (task.released and not new):
                 self._settled.add((task.id, task.attempt))

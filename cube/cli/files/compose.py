@@ -124,9 +124,10 @@ def _parse(
         inputs = with_volumes(client, inputs)
         parsed = parse_project(files, inputs)
     else:
-        if client and isinstance(parsed, Composed) and parsed.to_send:
+        if client and isinstance(parsed, Composed) and (parsed.to_send or parsed.has_own_copies):
             inputs = with_volumes(client, inputs)
-            parsed = parse_project(files, inputs) if inputs.imported else parsed
+            if inputs.imported or parsed.has_own_copies:
+                parsed = parse_project(files, inputs)
     if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
         return parse_project(files, replace(inputs, may_nest_volumes=False))
     return parsed

@@ -67,6 +67,19 @@ def volume_at(path: str, mounts: Iterable[MountSpec]) -> MountSpec | None:
     )
 
 
+def inner_paths(outer: MountSpec, mounts: Iterable[MountSpec]) -> list[MountSpec]:
+    """Return the volumes of a project's paths that are mounted inside a read-only path above them.
+
+    They are recognised by their names, which begin with the name of the outer volume.
+    """
+    if outer.type is not MountType.VOLUME or not outer.read_only or outer.subpath:
+        return []
+    top = f"{plain_path(outer.target)}/"
+    volumes = (one for one in mounts if one.type is MountType.VOLUME)
+    inside = (one for one in volumes if plain_path(one.target).startswith(top))
+    return [one for one in inside if one.source.startswith(outer.source)]
+
+
 def copied_volumes(group: GroupSpec) -> set[str]:
     """Return the names of the group's volumes into which files are copied."""
     paths = {mount.copy_to for mount in group.mounts if mount.copy_to}

@@ -9,7 +9,7 @@ import msgspec
 
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.ids import NodeId
-from cube.model.job import MOUNTS_MAX
+from cube.model.job import ANONYMOUS_VOLUMES_MAX
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -154,7 +154,7 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
         _set_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
         if task.live:  # its later writes would be set aside too; its successor gets the slot's data
             set_desired(draft, task, Desired.STOP, StopReason.VOLUME_MOVED)
-    elif len(kept) < MOUNTS_MAX:
+    elif len(kept) < ANONYMOUS_VOLUMES_MAX:
         _put(draft, msgspec.structs.replace(record, job_id=job.id), written.engine_name)
         for other in others:  # it was started without this data
             set_desired(draft, other, Desired.STOP, StopReason.VOLUME_MOVED)

@@ -146,3 +146,27 @@ def test_thousands_of_variables_that_a_dozen_services_share_reach_the_task(
     cluster.cube("update", "wide/s11", "-e", "MORE=1")
     found = cluster.cube("exec", "wide.s11.0", "--", "env").stdout.splitlines()
     assert set(found) >= {*lines, "MORE=1"}
+
+
+def test_read_only_mount_shows_the_paths_that_others_write_to_inside_it(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    # The writer is not started, so its container cannot have made the mount points.
+    file = f"""
+name: nested
+services:
+  web:
+    image: busybox{SERVICE}
+    volumes: ["./www:/www:ro"]
+  php:
+    image: busybox{SERVICE}
+    scale: 0
+    volumes: ["./www:/www", "./www/a/acme:/acme", "./www/inc/db.php:/db.php"]
+"""
+    pages = {"www/index": "1", "www/a/acme/token": "2", "www/inc/db.php": "3"}
+    write(tmp_path, {"compose.yaml": file, **pages})
+    docker_cluster.form(1)
+    wait_for("the engine answers", lambda: docker_ready(docker_cluster))
+    docker_cluster.cube("run", "compose.yaml")
+    script = f"cd /; cat {' '.join(pages)}; ! touch www/new && ! touch www/a/acme/new"
+    assert docker_cluster.cube("exec", "nested.web.0", "--", "sh", "-ec", script).stdout == "123"

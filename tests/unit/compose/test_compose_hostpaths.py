@@ -16,6 +16,7 @@ from cube.compose.project import API, Composed
 from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
 from cube.model.job import MountType
 from cube.model.storage.bundles import Listing
+from cube.model.storage.copies import inner_paths
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors
 
@@ -159,6 +160,31 @@ def test_small_directories_become_bundles_when_their_files_would_take_too_many_m
     there = packable(directory(**{f"f{n}": b"" for n in range(30)}))
     found = composed(web("./a:/a:ro", "./b:/b:ro", "./c:/c:ro"), mounted(a=there, b=there, c=there))
     assert [one.type for one in found.spec.groups["web"].mounts] == ["files"] * 3
+
+
+@pytest.mark.parametrize(("services", "paths"), [(1, 100), (40, 1)])
+@pytest.mark.parametrize("option", ["", ":ro"])
+def test_hundreds_of_files_in_small_directories_become_bundles(
+    services: int, paths: int, option: str
+) -> None:
+    there = packable(directory(**{f"f{n}": b"x" for n in range(30)}))
+    names = [[f"d{one}-{n}" for n in range(paths)] for one in range(services)]
+    trees = {
+        own[0]: {"image": "x", "volumes": [f"./{name}:/{name}{option}" for name in own]}
+        for own in names
+    }
+    inputs = mounted(**{name: there for own in names for name in own})
+    found = composed({"services": trees}, inputs)
+    assert len(found.to_send) == services * paths and not found.to_store
+
+
+def test_read_only_mount_of_a_written_directory_shows_the_volumes_inside_it() -> None:
+    file_ = web("./www:/www:ro")
+    file_["services"]["php"] = {"image": "php", "volumes": ["./www:/www"]}
+    file_["services"]["acme"] = {"image": "acme", "volumes": ["./www/a/acme:/acme"]}
+    outer, inner = composed(file_).spec.groups["web"].mounts
+    assert (inner.source, inner.target) == ("shop.www_a_acme", "/www/a/acme")
+    assert outer.read_only and inner.read_only and inner_paths(outer, [outer, inner]) == [inner]
 
 
 @pytest.mark.parametrize("option", ["", ":ro"])

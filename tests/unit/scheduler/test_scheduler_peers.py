@@ -8,14 +8,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cube.cli.commands.jobs.plan_lose import risk_lines
-from cube.manager.forecast import forecast
+from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c
-from cube.model.commands.storage import ReportVolumes, WrittenVolume
+from cube.model.commands.storage import ReportVolumes, StoreVersion, WrittenVolume
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.forecast import Surroundings
+from cube.model.ids import JobId
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -29,14 +31,17 @@ from cube.model.job import (
     VolumeOptions,
 )
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.outcome import Done
+from cube.model.outcome import Done, StoredAccepted
 from cube.model.resources import Resources
+from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
 from cube.model.task import Task
 from cube.model.volume_sets import sets_on
 from cube.scheduler.move_targets import best_target
 from cube.scheduler.standbys import next_change
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
+from tests.unit.compose.composing import composed
+from tests.unit.compose.test_compose_hostpaths import file, mounted
 
 CHECK = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
 Groups = dict[str, GroupSpec]
@@ -181,6 +186,78 @@ def test_restart_replaces_peers_with_only_an_images_volume_one_at_a_time() -> No
     assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
 
 
+def test_restart_replaces_one_peer_at_a_time() -> None:
+    cluster = Quorum().deploy(members())
+    cluster.do(c.RestartJob("db"))
+    cluster.roll()
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+@pytest.mark.parametrize("make", [members, chain])
+def test_rollback_replaces_one_peer_at_a_time(make: Callable[..., Groups]) -> None:
+    cluster = Quorum().deploy(make()).deploy(make(user="2"))
+    cluster.stops.clear()
+    cluster.do(c.RollBackJob("db"))
+    cluster.roll()
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_rollback_of_a_partial_update_replaces_one_peer_at_a_time(is_automatic: bool) -> None:
+    cluster = Quorum().deploy(members(5, checks=CHECK))
+    cluster.is_well = lambda task: (task.group, task.version) != ("etcd4", 2)
+    cluster.submit(job("db", members(5, checks=CHECK, user="2")))
+    cluster.roll(60_000)
+    cluster.stops.clear()
+    if not is_automatic:
+        cluster.do(c.RollBackJob("db"))
+    cluster.roll()
+    assert [name for _, name in cluster.stops] == ["etcd4", "etcd1", "etcd2", "etcd3"]
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10, 10]
+
+
+@pytest.mark.parametrize("kind", StoredKind)
+def test_changed_secret_or_config_replaces_one_peer_at_a_time(kind: StoredKind) -> None:
+    cluster, key = Quorum(), MountSpec(MountType(kind.value), "/key", "key")
+
+    def store(value: bytes) -> None:
+        sealed = StoreVersion(kind, "key", b"sealed " + value, 1, value * FINGERPRINT_BYTES)
+        body = sealed if kind is StoredKind.SECRET else StoreVersion(kind, "key", value, 1)
+        assert isinstance(cluster.do(body), StoredAccepted)
+
+    store(b"1")
+    cluster.deploy({n: replace(one, mounts=(*one.mounts, key)) for n, one in members().items()})
+    store(b"2")
+    cluster.roll()
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+def deploy_project(cluster: Quorum, services: dict[str, Any], text: bytes) -> Quorum:
+    """Deploy a compose project in which ./x is a file with this text."""
+    found = composed({"name": "db", "services": services}, mounted(x=file(text)))
+    cluster.do(StoreVersion(StoredKind.CONFIG, "db.x", text, len(text), except_job="db"))
+    cluster.do(c.SubmitJob(found.spec, JobId("db"), format="compose"))
+    cluster.roll()
+    return cluster
+
+
+def test_peers_that_mount_one_writable_file_are_spread_and_replaced_in_turn() -> None:
+    services = {f"m{n}": {"image": "m", "volumes": ["./x:/x", f"./{n}:/db"]} for n in (1, 2, 3)}
+    cluster = deploy_project(Quorum(), services, b"1")
+    assert cluster.spread() == [1, 1, 1]
+    deploy_project(cluster, services, b"2")
+    assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
+
+
+def test_replicas_with_a_writable_file_are_spread_and_replaced_in_turn() -> None:
+    services = {"web": {"image": "m", "volumes": ["./x:/x"], "deploy": {"replicas": 3}}}
+    cluster = deploy_project(Quorum(), services, b"1")
+    assert cluster.spread() == [1, 1, 1]
+    deploy_project(cluster, services, b"2")
+    assert cluster.has_succeeded() and cluster.spread() == [1, 1, 1]
+    assert len(cluster.stops) == 3 and all(cluster.pauses_s())
+
+
 def test_services_without_data_are_still_replaced_together() -> None:
     cluster = Quorum().deploy({name: member() for name in "xyz"})
     assert cluster.deploy({name: member(user="2") for name in "xyz"}).pauses_s() == [0, 0]
@@ -276,3 +353,21 @@ def test_forecast_names_the_host_that_holds_a_majority(groups: Groups) -> None:
     assert [host.node for host in hosts for one in host.jobs if one.loses_majority] == ["a"]
     assert risk_lines(hosts)[0].startswith("db: 2 of 3 peers share a (etcd")
     assert "fix: add a node" in risk_lines(hosts)[0]
+
+
+def test_forecast_tells_a_reader_of_a_projects_file_whose_data_holds_it() -> None:
+    services = {
+        "db": {"image": "db", "volumes": ["./x:/x", "./data:/data"]},
+        "ui": {"image": "ui", "volumes": ["./x:/x:ro"]},
+    }
+    project = composed({"name": "db", "services": services}, mounted(x=file())).spec
+    cluster = Cluster("a", "b", "c")
+    cluster.do(StoreVersion(StoredKind.CONFIG, "db.x", b"1", 1))
+    submit = c.SubmitJob(project, JobId("db"), format="compose")
+    voters = Surroundings(voters=frozenset("xyz"))
+    (host,) = forecast_job(cluster.state, cluster.now_ms, voters, "db", submit)
+    db, ui = host.jobs[0].groups
+    assert db.reason == f"volume db.data is only on {host.node}"
+    assert db.fix == "use a named volume in services.db.volumes, and give it a standby"
+    assert ui.reason == f"it shares volume db.x.cube-file with db, and {db.reason}"
+    assert ui.fix == f"add :ro wherever those files are mounted, or {db.fix}"

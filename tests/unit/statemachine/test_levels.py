@@ -171,6 +171,8 @@ def test_version_warning_lists_the_nodes_running_each_version() -> None:
         ({"env": {f"V{n}": "" for n in range(513)}}, True),
         ({"env": {"A": "x" * 40_000, "B": "x" * 40_000}}, True),
         ({"mounts": (MountSpec(MountType.FILES, "/x", "web/cube-files@sha256:0"),)}, True),
+        ({"mounts": tuple(MountSpec(MountType.TMPFS, f"/{n}") for n in range(64))}, False),
+        ({"mounts": tuple(MountSpec(MountType.TMPFS, f"/{n}") for n in range(65))}, True),
     ],
 )
 def test_job_that_the_oldest_release_would_reject_needs_level_5(

@@ -42,6 +42,7 @@ from cube.model.storage.copies import (
     encode_manifest,
     entries_in,
     has_own_owner,
+    inner_paths,
     is_file_volume,
     mark_in,
     mark_of,
@@ -110,6 +111,8 @@ def copy_files(
             volume.update([*_bundled(mount, bundle, owner), *wanted], bundle.listing.mode)
         elif wanted:
             volume.update(wanted)
+        if inner := inner_paths(mount, launch.mounts):
+            volume.add_mount_points(inner)
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
     files = tuple(file for file in launch.files if not file.copy_to)
     return msgspec.structs.replace(launch, mounts=tuple(mounts), files=files)
@@ -209,6 +212,23 @@ class _Volume:
                 owner = given if self.owner[0] in (0, given[0]) else self.owner
                 mode = self.mount.mode or root.header.mode
                 session.write([Member("", tarfile.DIRTYPE, mode, owner)])
+
+    def add_mount_points(self, inner: Iterable[MountSpec]) -> None:
+        """Create the missing mount points, which the engine cannot do in a read-only volume."""
+        members: dict[str, Member] = {}
+        with self._session() as session:
+            for mount in inner:
+                name = name_in(self.mount, mount.target)
+                for part in (*parents_of(name), name):
+                    found = read_entry(self.client, session.id, f"{self.mount_point}/{part}", 0)
+                    if found is None and part == name and is_file_volume(mount):
+                        members[part] = Member(part, tarfile.REGTYPE, 0o644, self.owner)
+                    elif found is None:
+                        members[part] = Member(part, tarfile.DIRTYPE, 0o755, self.owner)
+                    elif not found.header.isdir():
+                        break  # never follow a link
+            if members:
+                session.write(members.values())
 
     def update(self, files: Sequence[_Wanted], top_mode: int = 0) -> None:
         """Synchronize the volume with these files. A new volume gets `top_mode`, if it is set."""

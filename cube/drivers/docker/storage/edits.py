@@ -19,7 +19,6 @@ from typing import BinaryIO
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
-from cube.model.job import MOUNTS_MAX
 from cube.model.storage.copies import (
     DIRECTORY_MARK,
     MANIFEST,
@@ -29,7 +28,7 @@ from cube.model.storage.copies import (
     parse_manifest,
 )
 
-SPARE_ENTRIES = 4 * MOUNTS_MAX  # directories besides the manifest's; a volume with more has changed
+SPARE_ENTRIES = 256  # directories besides the manifest's; a volume with more has changed
 DEPTH_MAX = 64
 REMEMBERED_MAX = 1024
 HASHED_BYTES_MAX = 1 << 30  # a larger file counts as changed

@@ -28,7 +28,7 @@ from cube.drivers.task_files import TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage.bundles import Listing
-from cube.model.storage.copies import has_own_owner, is_file_volume
+from cube.model.storage.copies import has_own_owner, inner_paths, is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 OWNERS_CACHED_MAX = 256
@@ -63,7 +63,10 @@ class FileMounts:
             check_subpaths(launch, (await engine.facts())["api_version"])
         launch = with_secret_options(without_missing_time_zone(launch))
         owner = await self._owner(engine, launch, image)
-        is_prepared = any(is_file_volume(one) or has_own_owner(one) for one in launch.mounts)
+        is_prepared = any(
+            is_file_volume(one) or has_own_owner(one) or inner_paths(one, launch.mounts)
+            for one in launch.mounts
+        )
         if listings:
             launch = await self.bundles.mount(engine, launch, image, owner or (0, 0), listings)
         if any(mount.copy_to for mount in launch.mounts):
