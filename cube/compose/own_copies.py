@@ -16,7 +16,7 @@ from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
 from cube.model.images.references import canonical, repository
-from cube.model.numbering import unnumbered
+from cube.model.numbering import QUORUM_MIN, unnumbered
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.volumes import plain_path
@@ -79,10 +79,9 @@ def _peers_writing(reading: Reading, services: Services, path: str, *, is_file: 
     keeping = _with_own_data(writers)
     if is_file:
         are_peers = numbered | keeping == writers.keys()
-    elif keeping == writers.keys():
-        are_peers = numbered == keeping or len(set(map(_program, writers.values()))) == 1
-    else:  # a service that reads the directory may be serving what the others write
-        are_peers = numbered == writers.keys() and len(stems) == 1 and not readers
+    else:  # web1 and web2 may keep their uploads in the directory
+        is_alike = numbered == keeping or len(set(map(_program, writers.values()))) == 1
+        are_peers = is_alike and keeping == writers.keys() and len(writers) >= QUORUM_MIN
     return list(writers) if are_peers else []
 
 

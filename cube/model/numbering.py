@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
 _NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")
 
 

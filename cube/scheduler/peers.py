@@ -23,7 +23,7 @@ from cube.model.ids import NodeId
 from cube.model.images.references import canonical, repository
 from cube.model.job import JobSpec, JobType, PlacementPolicy
 from cube.model.lifecycle import TaskState
-from cube.model.numbering import unnumbered
+from cube.model.numbering import QUORUM_MIN, unnumbered
 from cube.model.reasons import StopReason
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import Volume, plain_path, shared_by, written_by
@@ -35,7 +35,6 @@ from cube.scheduler.rollout import settled_at_ms
 from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 
 REPLICAS_MAX = 64  # a larger group is not a quorum
-QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
 _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
 
 

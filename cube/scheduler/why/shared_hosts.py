@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId
+from cube.model.numbering import QUORUM_MIN
 from cube.model.storage.volumes import shared_with
 from cube.model.units import listed
 from cube.model.views.forecast import SharedHostView
@@ -31,7 +32,7 @@ def shared_hosts(
                 if count < 2 or only not in (None, node_id) or node_id not in state.nodes:
                     continue
                 here = sorted(member for member, at in homes.items() if at == node_id)
-                is_majority = size >= peers.QUORUM_MIN and 2 * count >= size
+                is_majority = size >= QUORUM_MIN and 2 * count >= size
                 command = _move(state, job, here, node_id, counts, now_ms)
                 if len(quorum) == 1 and not (is_majority or command):
                     continue  # there are simply more replicas than nodes

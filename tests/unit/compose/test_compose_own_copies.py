@@ -33,10 +33,10 @@ def convert(found: Services, there: LocalFiles | None, *existing: str) -> Compos
     ("found", "there"),
     [
         (services("db1 db2 db3"), FILE),
-        (services("db-a db-b db-c"), DIRECTORY),
+        (services("db-a db-b db-c", data=True), DIRECTORY),
         (services("db1 db2") | services("db3", image="db:2"), FILE),
         (services("main copy", data=True), FILE),
-        (services("main", data=True) | services("copy", data=True, command="--copy"), DIRECTORY),
+        (services("main", data=True) | services("a b", data=True, command="--copy"), DIRECTORY),
         (services("cfg1 cfg2 main", data=True) | services("router1 router2"), FILE),
     ],
 )
@@ -59,8 +59,10 @@ def test_peers_get_a_copy_each_and_one_warning(found: Services, there: LocalFile
         (services("db1 db2") | services("db3", image="other"), FILE),
         (services("db1 db2") | services("db3", "./x:/y"), FILE),
         (services("web worker"), FILE),
+        (services("web1 web2 web3"), DIRECTORY),
+        (services("web1 web2", data=True), DIRECTORY),
         (services("web1 web2 worker1 worker2"), DIRECTORY),
-        (services("web", data=True) | services("worker", data=True, command="celery"), DIRECTORY),
+        (services("web", data=True) | services("a b", data=True, command="celery"), DIRECTORY),
         (services("app1 app2") | services("nginx", "./x:/x:ro", image="nginx"), DIRECTORY),
         (services("db1 db2") | {"copy": {"image": "x", "volumes_from": ["db1"]}}, FILE),
     ],
@@ -81,7 +83,7 @@ def test_reader_of_a_path_that_peers_copy_gets_no_volume(there: LocalFiles) -> N
 
 @pytest.mark.parametrize(("there", "volume"), [(FILE, "shop.x.cube-file"), (DIRECTORY, "shop.x")])
 def test_peers_keep_a_shared_volume_that_exists(there: LocalFiles, volume: str) -> None:
-    found = services("db1 db2 db3")
+    found = services("db1 db2 db3", data=True)
     result = convert(found, there, volume)
     assert {shared_by(group) for group in result.spec.groups.values()} == {(volume,)}
     assert any("stay on one node" in line for line in result.warnings)
