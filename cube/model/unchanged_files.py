@@ -14,7 +14,7 @@ from __future__ import annotations
 from cube.model.cluster import ClusterState
 from cube.model.failovers import is_gone
 from cube.model.storage.volumes import Volume
-from cube.model.volume_sets import set_or_alone
+from cube.model.volume_sets import copies_in, set_or_alone
 
 
 def is_loose(state: ClusterState, record: Volume) -> bool:
@@ -24,8 +24,11 @@ def is_loose(state: ClusterState, record: Volume) -> bool:
         node = state.nodes[node_id]
         if node.eligible and node.drain_deadline_ms is None and not node.engine_down_at_ms:
             return False
+    volume_set = set_or_alone(state, node_id, record.name)
+    copied = copies_in(state, volume_set)  # a new version may no longer have the files
     return all(
-        storage.data_of(node_id, name).is_unchanged
+        name in copied
+        and storage.data_of(node_id, name).is_unchanged
         and not any(operation.uses(node_id, name) for operation in storage.active())
-        for name in set_or_alone(state, node_id, record.name).names
+        for name in volume_set.names
     )

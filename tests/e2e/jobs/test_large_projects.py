@@ -122,6 +122,11 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     assert digests_at("/site") == first
     assert digests_at("/conf") == digests_in(other / "conf") | {task}
 
+    # A fresh clone lacks the files that Git ignores, and the volume may have their only copy.
+    shutil.rmtree(project / "conf")
+    write(project, {"conf/.htaccess": "tracked"})
+    assert "108 files would be deleted from volume large.conf" in deploy(code=2)
+
     cluster.cube("rm", "--purge", "--yes", "large")
     assert "cube-files" not in cluster.cube("image", "ls").stdout
     wait_for("the unpacked files are removed", lambda: bundle_volumes() == before)

@@ -129,6 +129,14 @@ def test_task_that_has_changed_a_file_waits_for_its_node() -> None:
     assert shop.hosts() == []
 
 
+def test_task_waits_for_its_node_if_the_job_no_longer_has_the_files() -> None:
+    shop = Shop()
+    shop.down(shop.home)
+    shop.submit(job("shop", {"g": msgspec.structs.replace(site(), mounts=site().mounts[:1])}))
+    shop.roll(60_000)  # before the rollback brings the files back
+    assert shop.hosts() == []
+
+
 def test_write_that_was_never_reported_is_kept_and_pointed_out() -> None:
     shop = Shop()
     shop.lose_home()
