@@ -1,4 +1,5 @@
 # The servers tell each other and their clients the addresses that they listen on.
+# NATS 2.9.10 leaves a server behind after a few rolling restarts in a hundred, also without Cube.
 x-nats: &nats
   image: real/nats
   restart: always
