@@ -1,8 +1,8 @@
 """Read the ports, networks and aliases of a compose service.
 
-A published port is open on every node, unless it is restricted to one host (`mode: host` or
-an address). Each compose network becomes a name in the job file's `networks`, and the default
-network becomes the job's own network.
+A published port is open on every node, unless it is restricted to one host (`mode: host` or an
+address other than loopback). Each compose network becomes a name in the job file's `networks`, and
+the default network becomes the job's own network.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ class _Port(msgspec.Struct, frozen=True):
         if self.address:
             tree["address"] = self.address
         if self.host:
-            is_published = self.is_everywhere and not self.address and not network_mode
+            is_on_all_hosts = not self.address or is_loopback(self.address)
+            is_published = self.is_everywhere and is_on_all_hosts and not network_mode
             tree["publish" if is_published else "host"] = self.host
         elif self.is_public and not is_loopback(self.address):
             tree["host"] = ANY_PORT

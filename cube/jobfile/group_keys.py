@@ -190,9 +190,8 @@ PORT = Section(
         "address",
         type=Text(),
         nullable=True,
-        help="`127.0.0.1` or `::1` makes the host port reachable only for programs on the "
-        "nodes: on all of them if `host` is a number, and otherwise on the task's own. Another "
-        "IPv4 address opens it only there, and the task starts only on a node that has the address.",
+        help="`127.0.0.1` or `::1` limits `publish` or `host` to programs on the nodes. Another "
+        "IPv4 address opens `host` only there, and the task starts only on a node that has the address.",
         process_help=ONLY_CONTAINERS,
         example='"127.0.0.1"',
     ),

@@ -36,9 +36,11 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
         is_at_public_address = spec.address and not is_loopback(spec.address)
         if port.raw("host") == ANY_PORT or (is_at_public_address and not spec.host):
             spec = msgspec.structs.replace(spec, any_host=True)
-        if spec.address and spec.publish:
+        if is_at_public_address and spec.publish:
             hint = "write host instead of publish"
             port.error("address", "conflicts with publish, which is for all hosts", hint)
+        elif spec.address and spec.publish and (spec.host or spec.any_host):
+            port.error("address", "conflicts with publish and host together", "leave one out")
         implied = driver is DriverName.PROCESS or spec.host or host_network
         if not port.has("target") and not implied and group.ok("driver") and isinstance(tree, dict):
             port.error("target", "is required by the docker driver", "the port in the container")

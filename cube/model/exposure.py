@@ -68,7 +68,7 @@ def openings(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> list[
         group = _with_any_ports(group)
     found = []
     for name, port in sorted(group.ports.items()):
-        if port.publish:
+        if port.publish and not port.address:
             found.append(Opening(Way.PUBLISH, name, port, port.publish))
         is_wanted = port.host or port.any_host or port.address or is_on_host(group)
         if is_wanted and not (port.address and is_loopback(port.address)):
@@ -77,6 +77,15 @@ def openings(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> list[
     port = group.ports.get(name, PortSpec())
     return found + [
         Opening(Way.SITE, name, port, site=str(site_name(site))) for site in group.ingress
+    ]
+
+
+def loopback_openings(group: GroupSpec | None) -> list[Opening]:
+    """Return the fixed ports that the group opens only to programs on the nodes."""
+    return [
+        Opening(Way.PUBLISH if port.publish else Way.HOST, name, port, port.publish or port.host)
+        for name, port in sorted(group.ports.items() if group else ())
+        if (port.publish or port.host) and port.address and is_loopback(port.address)
     ]
 
 
@@ -142,18 +151,6 @@ def loopback_ports(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) ->
     if group is None or group.driver is not DriverName.DOCKER or level < PRIVATE_PORTS_LEVEL:
         return set()
     return group.ports.keys() - {opening.name for opening in openings(group)}
-
-
-def node_loopback(port: PortSpec) -> str:
-    """Return the loopback address at which every node serves this port, or "" if they do not.
-
-    Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1.
-    """
-    # Release 0.2.0 accepted addresses with a trailing bracket.
-    address = port.address.removesuffix("]")
-    if not (port.host and address and is_loopback(address)):
-        return ""
-    return "127.0.0.1" if ":" in address else address
 
 
 def with_any_ports(spec: JobSpec) -> JobSpec:

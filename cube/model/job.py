@@ -176,8 +176,9 @@ class PortSpec(msgspec.Struct, frozen=True):
     the host port, which is public only with `any_host` (see cube.model.exposure). A non-zero
     `publish` is a port that is opened on every node and routed to healthy tasks on any node.
     `address` is the only address to bind the host port to, or empty for the node's advertise
-    address. A `count` above 1 makes each number the first of a range, which belongs to one job in
-    the whole cluster. Tasks record only the first port of a range.
+    address. A loopback address also limits `publish`. A `count` above 1 makes each number the first
+    of a range, which belongs to one job in the whole cluster. Tasks record only the first port of a
+    range.
     """
 
     target: int = 0

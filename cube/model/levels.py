@@ -31,6 +31,7 @@ from cube.model.job import (
     EndpointMode,
     GroupSpec,
     JobSpec,
+    PortSpec,
 )
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
@@ -121,7 +122,7 @@ _OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
-LOOPBACK_LEVEL = 5  # from then on, a job cannot take a loopback port that another job has
+LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopback address
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
@@ -203,6 +204,10 @@ def usable(
         UNMASKED_PATHS in g.docker.security_opt for g in groups
     ):
         wanted = max(wanted, UNMASKED_LEVEL)
+    if state.level < LOOPBACK_LEVEL and any(
+        port.publish and port.address for g in groups for port in g.ports.values()
+    ):
+        wanted = max(wanted, LOOPBACK_LEVEL)  # an older node would open it to everyone
     if isinstance(body, c.SubmitJob) and state.level < LARGE_JOBS_LEVEL and _is_large(body.spec):
         wanted = max(wanted, LARGE_JOBS_LEVEL)
     return _refusal(state, wanted) if wanted else body
@@ -227,7 +232,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
     Below level 5, assumed resources are reserved, and the default `min_healthy` applies in full.
     Containers with ports get a shutdown delay, because older nodes do not wait for requests.
     `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
-    Every name resolves to a virtual address.
+    Every name resolves to a virtual address. A loopback port is open only where its tasks run.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
@@ -238,11 +243,17 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
             update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
             endpoint_mode=EndpointMode.AUTO,
-            ports={key: replace(port, any_host=False) for key, port in group.ports.items()},
+            ports={key: _old_port(port) for key, port in group.ports.items()},
         )
         for name, group in spec.groups.items()
     }
     return replace(spec, groups=groups, confidential=())
+
+
+def _old_port(port: PortSpec) -> PortSpec:
+    if port.publish and port.address:
+        port = replace(port, host=port.publish, publish=0)
+    return replace(port, any_host=False)
 
 
 def _old_shutdown_delay_ms(group: GroupSpec) -> int:

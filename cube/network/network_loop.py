@@ -250,6 +250,9 @@ class NetworkLoop:
         return msgspec.structs.replace(
             wanted,
             published=tuple(p for p in wanted.published if (p.protocol, p.port) not in taken),
+            published_at_loopback=tuple(
+                p for p in wanted.published_at_loopback if (p.protocol, p.port) not in taken
+            ),
             port_ranges=tuple(p for entry in wanted.port_ranges for p in _free_parts(entry, taken)),
             host_ports=tuple(p for p in wanted.host_ports if (p.protocol, p.port) not in taken),
             loopback_ports=tuple(
@@ -303,12 +306,16 @@ def _ports_of(wanted: NodeNetwork) -> _Ports:
     awaited = ports.intersection(wanted.awaited_ports)
     ports -= shared | awaited
     loopback: dict[Port, frozenset[str]] = {}
-    for entry in wanted.loopback_ports:
-        if (key := (entry.protocol, entry.port)) in ports:
+    limited = [(p.protocol, p.port, p.address, True) for p in wanted.loopback_ports]
+    limited += [
+        (p.protocol, p.port, p.address, bool(p.endpoints)) for p in wanted.published_at_loopback
+    ]
+    for protocol, number, address, is_served in limited:
+        if (key := (protocol, number)) in ports:
             served.discard(key)  # remote clients would be relayed to the loopback port
         else:
-            loopback[key] = loopback.get(key, frozenset()) | {entry.address}
-            served.add(key)
+            loopback[key] = loopback.get(key, frozenset()) | {address}
+            served.update([key] if is_served else [])
     return _Ports(frozenset(ports | loopback.keys()), loopback, frozenset(served), shared, awaited)
 
 

@@ -182,6 +182,7 @@ class Cluster:
     outside_nodes: tuple[str, ...] = ()
     metadata_users: tuple[str, ...] = ()
     loopback_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
+    published_at_loopback: tuple[PublishedPort, ...] = ()
     processes: dict[int, tuple[tuple[Protocol, int], ...]] = field(default_factory=dict)
 
     def plan(self, number: int) -> NodeNetwork:
@@ -237,6 +238,7 @@ class Cluster:
                 for service, endpoints in self.services.items()
             ),
             published=tuple(published),
+            published_at_loopback=self.published_at_loopback,
             host_ports=self.host_ports.get(number, ()),
             port_ranges=self.port_ranges,
             outside_nodes=self.outside_nodes,

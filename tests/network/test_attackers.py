@@ -15,7 +15,7 @@ from cube.model.job import Protocol
 from cube.model.network.addressing import Transport, gateway, service_address, task_address
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED
 from cube.network.adapters.linux.names import ACCEPTED, mac
-from cube.network.core.values import Endpoint, HostPort
+from cube.network.core.values import Endpoint, HostPort, PublishedPort
 from tests.faults.networks import inside
 from tests.network.conftest import skip_reason
 from tests.network.lab import PORT, RANGE, REPLY_TIMEOUT_S, SILENCE_S, TUNNEL_PORT, Lab, until
@@ -437,6 +437,17 @@ def test_loopback_port_for_a_task_elsewhere_is_reachable_only_from_its_own_host(
     assert set(lab.ask(1, "127.0.0.1", 9001)) == {f"2t2 saw {GATE1}"}
     for source in ("clients", "bridge", "1t4", 2):
         assert set(lab.ask(source, lab.address(1), 9001)) == {"ConnectionRefusedError"}
+
+
+def test_port_published_on_loopback_is_spread_and_closed_to_everyone_else(lab: Lab) -> None:
+    endpoints = (Endpoint(WEB, PORT), Endpoint(DB2, PORT))
+    lab.cluster.published_at_loopback = (PublishedPort(Protocol.TCP, 9003, endpoints, "127.0.0.1"),)
+    lab.apply()
+    replies = {reply for _ in range(8) for reply in lab.ask(1, "127.0.0.1", 9003)}
+    assert replies == {f"1t2 saw {GATE1}", f"2t2 saw {GATE1}"}
+    for source in ("clients", "bridge", "1t4", 1, 2):
+        assert set(lab.ask(source, lab.address(1), 9003)) == {"ConnectionRefusedError"}
+    assert set(lab.ask("1t4", GATE1, 9003)) == {"ConnectionRefusedError"}
 
 
 def test_private_host_port_is_reachable_only_from_its_own_host(lab: Lab) -> None:

@@ -77,6 +77,8 @@ def groups(draw: st.DrawFn, first_numbers: list[int]) -> Tree:
             {"host": number, "count": 2},
             {"host": number, "count": 3},
             {"host": number, "address": "127.0.0.1"},
+            {"publish": number, "address": "127.0.0.1"},
+            {"publish": number, "address": "127.0.0.1", "count": 2},
             {"host": number, "address": "192.0.2.1"},
             {"host": number, "address": "192.0.2.1", "count": 2},
         ]

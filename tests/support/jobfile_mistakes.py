@@ -307,7 +307,12 @@ ONE_ERROR = [
     (GROUP + "ports.a = { target = 1, address = '127.0.0.1]' }", "groups.g.ports.a.address", "::1"),
     (GROUP + "ports.a = { target = 1, address = '::1%a b' }", "groups.g.ports.a.address", "::1"),
     (
-        GROUP + "ports.a = { target = 1, publish = 80, address = '127.0.0.1' }",
+        GROUP + "ports.a = { target = 1, publish = 80, address = '192.0.2.1' }",
+        "groups.g.ports.a.address",
+        "conflicts with publish",
+    ),
+    (
+        GROUP + "ports.a = { target = 1, publish = 80, host = 81, address = '127.0.0.1' }",
         "groups.g.ports.a.address",
         "conflicts with publish",
     ),

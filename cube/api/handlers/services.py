@@ -103,7 +103,7 @@ class _Services:
                     protocol=port_spec.protocol.value,
                     endpoints=self._at_port(serving, port),
                     target=port_spec.service_number,
-                    published=port_spec.publish,
+                    published=0 if port_spec.address else port_spec.publish,
                     sites=site_views(self._state, spec, now_ms) if port == site_port(spec) else (),
                     answers=tuple(
                         AnswerView(

@@ -1,7 +1,7 @@
 """Compute the addresses at which a job's groups can be reached from outside the task network.
 
-A published port is open on every node in the task network, and so is a fixed loopback port. Other
-ports are open only where a task runs. A port without a configured number uses the number
+A published port is open on every node in the task network. Without that network, and for `host`
+ports, a port is open only where a task runs. A port without a configured number uses the number
 assigned to its task.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
-from cube.model.exposure import node_loopback, public_ports_of
+from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
@@ -83,15 +83,11 @@ def external_addresses(
         key=lambda node: (node.id != preferred_node, node.name),
     )
     tasks = [task for task in state.tasks_under(job) if task.live and task.serving]
-    has_hosts = len({node.facts.advertise for node in ready}) > 1
     addresses: list[ExternalAddress] = []
     for name, group in sorted(job.spec.groups.items()):
         group_tasks = [task for task in tasks if task.group == name]
         for port_name, port in sorted(group.ports.items()):
-            is_local = (
-                has_hosts and bool(node_loopback(port)) and any(t.number for t in group_tasks)
-            )
-            everywhere = _everywhere(state, ready, port) if port.publish or is_local else None
+            everywhere = _everywhere(state, ready, port) if port.publish else None
             if everywhere is not None:
                 address_url, missing = everywhere
                 addresses.append(
@@ -101,7 +97,7 @@ def external_addresses(
                         address_url,
                         is_everywhere=True,
                         missing=missing,
-                        is_local=is_local,
+                        is_local=bool(port.address),
                     )
                 )
             else:
@@ -112,12 +108,11 @@ def external_addresses(
 def _everywhere(
     state: ClusterState, ready: list[Node], port: PortSpec
 ) -> tuple[str, tuple[str, ...]] | None:
-    """Return a URL for a published or loopback port and the names of the nodes that do not serve it.
+    """Return a URL for the published port and the names of the nodes that do not serve it.
 
     Return None if no node serves the port.
     """
-    number = port.publish or port.host
-    key = port_key(number, port.protocol)
+    key = port_key(port.publish, port.protocol)
     is_open = [
         in_mesh(state.settings, node) and key not in node.facts.mesh.ports_taken for node in ready
     ]
@@ -127,7 +122,7 @@ def _everywhere(
     missing = sorted(
         node.name for node, has_port in zip(ready, is_open, strict=True) if not has_port
     )
-    return url(port.address or first.facts.advertise, number, port), tuple(missing)
+    return url(port.address or first.facts.advertise, port.publish, port), tuple(missing)
 
 
 def _where_tasks_run(

@@ -25,8 +25,8 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.exposure import (
     Opening,
     Way,
+    loopback_openings,
     newest_group,
-    node_loopback,
     openings,
     public_host_ports,
     serving_port,
@@ -79,19 +79,18 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     """One job's services, ports and task addresses in a node's network plan (NodeNetwork).
 
     `nodes` holds the nodes that run the job's tasks. If any of these nodes changes, the part must
-    be recomputed. `published` is keyed by port_key. `loopback_range_ports` holds all but the first
-    port of each range that is limited to one address. `forwarded` has the job's fixed loopback ports,
-    by address and port_key, each with the way to a task on another host, if it needs and has one.
+    be recomputed. `published` is keyed by address, which is empty for a public port, and by
+    port_key. `loopback_range_ports` holds the ports of the ranges that are limited to one address,
+    except for those in `loopback_ports`.
     """
 
     nodes: frozenset[NodeId]
     services: tuple[Service, ...]
-    published: dict[int, PublishedPort]
+    published: dict[tuple[str, int], PublishedPort]
     port_ranges: tuple[PortRange, ...]
     host_ports: tuple[HostPort, ...]
     loopback_ports: tuple[HostPort, ...]
     loopback_range_ports: tuple[HostPort, ...]
-    forwarded: dict[tuple[str, int], HostPort | None]
     process_ports: tuple[tuple[Protocol, int], ...]
     awaited_ports: tuple[tuple[Protocol, int], ...]
     local_tasks: tuple[TaskAddress, ...]
@@ -231,12 +230,11 @@ class _JobPartBuilder:
         self._places = places
         self._node_number = next((place.number for place in places.values() if place.is_mine), 0)
         self._services: list[Service] = []
-        self._published: dict[int, PublishedPort] = {}
+        self._published: dict[tuple[str, int], PublishedPort] = {}
         self._port_ranges: list[PortRange] = []
         self._host_ports: list[HostPort] = []
         self._loopback_ports: list[HostPort] = []
         self._loopback_range_ports: list[HostPort] = []
-        self._forwarded: dict[tuple[str, int], HostPort | None] = {}
         self._process_ports: list[tuple[Protocol, int]] = []
         self._awaited_ports: list[tuple[Protocol, int]] = []
         self._local_tasks: list[TaskAddress] = []
@@ -306,8 +304,11 @@ class _JobPartBuilder:
         chosen = preferred_backends(backends or unready)
         service = self._with_endpoints(service, group, chosen)
         self._services.append(self._with_kept(service, group, kept, task_at, chosen))
-        self._publish(wanted, backends, is_leaving=name not in self._job.spec.groups)
-        self._forward(group, backends)
+        is_leaving = name not in self._job.spec.groups
+        self._publish(wanted, backends, is_leaving=is_leaving)
+        if local := loopback_openings(group):
+            # A task without an address is bound to the loopback of its own host.
+            self._publish(local, [b for b in backends if b.task.number], is_leaving=is_leaving)
 
     def _with_kept(
         self,
@@ -371,15 +372,13 @@ class _JobPartBuilder:
         for port in task.ports:
             host_port = HostPort(port.protocol, port.host, Endpoint(address, port.target))
             spec = group.ports[port.name]
-            # Release 0.2.0 accepted addresses with a trailing bracket, which would be a syntax
-            # error in the rules.
-            at = port.address.removesuffix("]")
-            count = spec.count if at and is_loopback(at) else public.get(port.name, 0)
+            at = _served_at(port.address)
+            count = public.get(port.name, 0)
+            if at and is_loopback(at):
+                count = 1 if spec.publish else spec.count
             if not count:
                 self._host_ports.append(msgspec.structs.replace(host_port, is_private=True))
             elif at:
-                # Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1.
-                at = "127.0.0.1" if ":" in at else at
                 self._loopback_ports.append(
                     HostPort(port.protocol, port.host, host_port.endpoint, at)
                 )
@@ -462,43 +461,26 @@ class _JobPartBuilder:
                 if port.count > 1:
                     self._publish_range(port, exposed, is_leaving=is_leaving)
                     continue
-                key = port_key(port.publish, port.protocol)
+                at = _served_at(port.address)
+                key = at, port_key(port.publish, port.protocol)
                 known = self._published.get(key)
                 if is_leaving and known is not None:
                     endpoints = (*known.endpoints, *endpoints)
                 if is_leaving or known is None:
-                    self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
-
-    def _forward(self, group: GroupSpec, backends: list[_Backend]) -> None:
-        """Lead the group's loopback ports to a task on another host, for a proxy on this one."""
-        for port in group.ports.values():
-            if not (at := node_loopback(port)):
-                continue
-            able = [
-                (backend, own)
-                for backend in preferred_backends(backends)
-                for own in backend.task.ports
-                if backend.task.number and (own.protocol, own.host) == (port.protocol, port.host)
-            ]
-            is_here = any(backend.place.is_near for backend, _ in able)
-            to = () if is_here else self._rotate([backend.at(own) for backend, own in able])
-            for n, number in enumerate(port.numbers(port.host)):
-                key = at, port_key(number, port.protocol)
-                self._forwarded.setdefault(key, None)
-                if to and to[0].port + n <= PORT_MAX:
-                    endpoint = Endpoint(to[0].address, to[0].port + n)
-                    self._forwarded[key] = HostPort(port.protocol, number, endpoint, at)
+                    self._published[key] = PublishedPort(port.protocol, port.publish, endpoints, at)
 
     def _behind(
         self, opening: Opening, backends: list[_Backend]
     ) -> list[tuple[_Backend, TaskPort]]:
         """Return the backends that may serve a published port, each with its own port."""
         tasks = {backend.task.version: backend.task for backend in backends}
-        names = {
-            version: own.name
-            for version, task in tasks.items()
-            if (own := serving_port(self._own_openings(task), opening))
-        }
+        names = {}
+        for version, task in tasks.items():
+            offered = self._own_openings(task)
+            if opening.port.address:
+                offered = offered + loopback_openings(self._state.group_of(task))
+            if own := serving_port(offered, opening):
+                names[version] = own.name
         return [
             (backend, port)
             for backend in backends
@@ -516,7 +498,13 @@ class _JobPartBuilder:
         able = [b for b, own in exposed if b.task.number and own.target == port.target]
         chosen = min(able, key=lambda backend: (backend.task.slot, backend.task.id), default=None)
         endpoint = None if chosen is None else Endpoint(chosen.address, port.target)
-        if endpoint or not is_leaving:
+        if at := _served_at(port.address):
+            self._loopback_range_ports += [
+                HostPort(port.protocol, port.publish + n, Endpoint(to.address, to.port + n), at)
+                for to in ([endpoint] if endpoint else [])
+                for n in range(port.count)
+            ]
+        elif endpoint or not is_leaving:
             self._port_ranges.append(PortRange(port.protocol, port.publish, port.count, endpoint))
 
     def _rotate(self, endpoints: list[Endpoint]) -> tuple[Endpoint, ...]:
@@ -534,12 +522,20 @@ class _JobPartBuilder:
             host_ports=tuple(self._host_ports),
             loopback_ports=tuple(self._loopback_ports),
             loopback_range_ports=tuple(self._loopback_range_ports),
-            forwarded=self._forwarded,
             process_ports=tuple(self._process_ports),
             awaited_ports=tuple(self._awaited_ports),
             local_tasks=tuple(self._local_tasks),
             clients=self._clients,
         )
+
+
+def _served_at(address: str) -> str:
+    """Return the IPv4 address at which the rules serve a port that is limited to `address`.
+
+    Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1. Release 0.2.0 accepted addresses
+    with a trailing bracket, which would be a syntax error in the rules.
+    """
+    return "127.0.0.1" if ":" in address else address.removesuffix("]")
 
 
 def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Backend, TaskPort]]:

@@ -8,7 +8,7 @@ file apply to all of a group's tasks at once. For public ports, see cube.model.e
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import immutables
@@ -157,10 +157,11 @@ class Planner:
             down_hosts=_down_hosts(state, me),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
+            published_at_loopback=tuple(self._published_at_loopback(state, me)),
             port_ranges=ranges.everywhere,
             host_ports=tuple([port for part in parts for port in part.host_ports]),
             outside_nodes=_outside_nodes(state.nodes.values()),
-            loopback_ports=(*self._forwarded(state, me), *loopback, *ranges.loopback),
+            loopback_ports=(*loopback, *ranges.loopback),
             process_ports=tuple(sorted([port for part in parts for port in part.process_ports])),
             awaited_ports=tuple(sorted([port for part in parts for port in part.awaited_ports])),
             local_tasks=tuple([task for part in parts for task in part.local_tasks]),
@@ -202,8 +203,8 @@ class Planner:
         ports = {
             key: port
             for job_id, (_, part) in self._parts.items()
-            for key, port in part.published.items()
-            if _is_owner(state, key, job_id)
+            for (address, key), port in part.published.items()
+            if not address and _is_owner(state, key, job_id)
         }
         for job_id, (_, part) in self._parts.items():
             public = [(port.protocol, port.port) for port in part.host_ports if not port.is_private]
@@ -212,19 +213,18 @@ class Planner:
                     ports.pop(key, None)
         return tuple([ports[key] for key in sorted(ports)])
 
-    def _forwarded(self, state: ClusterState, me: Node) -> list[HostPort]:
-        """Return the loopback ports that lead to other hosts.
+    def _published_at_loopback(self, state: ClusterState, me: Node) -> Iterator[PublishedPort]:
+        """Yield the published loopback ports, except those that stay with a task on this host.
 
-        A port that a task on this host has stays with that task. Two jobs that got the same port
-        from an older release each keep it only where they run.
+        Such a task belongs to another job, or has its port from the engine.
         """
-        found: dict[tuple[str, int], HostPort | None] = {}
+        used = state.ports.get(me.facts.advertise)
         for job_id, (_, part) in self._parts.items():
-            for key, port in part.forwarded.items() if state.jobs[job_id].listed else ():
-                is_contested = key in found or _is_published_by_other(state, key[1], job_id)
-                found[key] = None if is_contested else port
-        used = state.ports.get(me.facts.advertise, ())
-        return [port for (_, key), port in found.items() if port and key not in used]
+            for (address, key), port in part.published.items():
+                if address and _is_owner(state, key, job_id):
+                    task = state.tasks[used[key]] if used and key in used else None
+                    if task is None or (task.number and task.job_id == job_id):
+                        yield port
 
     def _port_ranges(self, state: ClusterState, published: tuple[PublishedPort, ...]) -> _Ranges:
         """Return the parts of each range that its job owns, without overlaps.

@@ -130,11 +130,13 @@ class PublishedPort(msgspec.Struct, frozen=True):
     """A port on this node that routes to tasks on any node, preferring tasks on this host.
 
     Every endpoint has an explicit port. If there are no endpoints, connections are rejected.
+    `address` is set only in `NodeNetwork.published_at_loopback`.
     """
 
     protocol: Protocol
     port: int
     endpoints: tuple[Endpoint, ...]
+    address: str = ""
 
 
 class PortRange(msgspec.Struct, frozen=True):
@@ -156,8 +158,8 @@ class PortRange(msgspec.Struct, frozen=True):
 class HostPort(msgspec.Struct, frozen=True):
     """A host port that routes to one task (`host` in a job file).
 
-    `address` is set for ports at one address. Only a loopback port can lead to another node. A private
-    port is open only to programs on this host.
+    `address` is set for ports at one address. Only a loopback range can lead to another node. A
+    private port is open only to programs on this host.
     """
 
     protocol: Protocol
@@ -208,6 +210,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     agent_ports: tuple[AgentPort, ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
+    published_at_loopback: tuple[PublishedPort, ...] = ()  # only for programs on this host
     port_ranges: tuple[PortRange, ...] = ()  # these never overlap each other or `published`
     host_ports: tuple[HostPort, ...] = ()
     # The advertised addresses of the nodes outside this network. Proxies on those nodes need access

@@ -11,9 +11,8 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.cluster import Job, Node, port_key, published_keys
-from cube.model.exposure import Way, node_loopback, openings, with_any_ports
+from cube.model.exposure import Way, openings, with_any_ports
 from cube.model.job import JobSpec, Protocol
-from cube.model.levels import LOOPBACK_LEVEL
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
     first_service_number,
@@ -112,8 +111,6 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         holder = draft.publisher(key)
         if holder is not None and (own_job is None or holder.id != own_job.id):
             return _port_conflict(key, path, f"is published by job {shown_job(draft, holder.name)}")
-    if draft.level >= LOOPBACK_LEVEL and (taken := _loopback_conflict(draft, spec, own_job)):
-        return taken
     already_published = frozenset() if own_job is None else published_keys(own_job)
     new = {
         key: path
@@ -136,28 +133,6 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                     key, new[key], f"is a host port of job {shown_job(draft, job.name)}"
                 )
     return _assigned_port_conflict(draft, spec, new)
-
-
-def _loopback_conflict(draft: Draft, spec: JobSpec, own_job: Job | None) -> Rejected | None:
-    """Reject a new loopback port that another job has, because every node serves such a port."""
-    new = _loopback_ports(spec)
-    for known in _loopback_ports(own_job.spec) if own_job and new else ():
-        new.pop(known, None)
-    for job in draft.jobs_in_order() if new else ():
-        for at, key in sorted(new.keys() & _loopback_ports(job.spec)) if job.listed else ():
-            by = f"of {at} is used by job {shown_job(draft, job.name)}; choose another port"
-            return _port_conflict(key, new[at, key], by)
-    return None
-
-
-def _loopback_ports(spec: JobSpec) -> dict[tuple[str, int], str]:
-    """Map the address and key of each of the job's fixed loopback ports to its spec path."""
-    return {
-        (at, port_key(port.host, port.protocol)): f"groups.{group_name}.ports.{name}.host"
-        for group_name, group in spec.groups.items()
-        for name, port in group.ports.items()
-        if (at := node_loopback(port))
-    }
 
 
 def _assigned_port_conflict(draft: Draft, spec: JobSpec, new: dict[int, str]) -> Rejected | None:

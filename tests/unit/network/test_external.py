@@ -55,6 +55,12 @@ def test_host_port_is_shown_for_each_node_that_runs_a_task() -> None:
 def test_port_bound_to_loopback_is_marked_as_local() -> None:
     port = PortSpec(target=80, host=81, address="127.0.0.1")
     (found,) = shop_addresses(shop(MeshCluster("n1", "n2"), port, "n2"))
+    assert found == ExternalAddress("web", "http", "http://127.0.0.1:81/", "n2", is_local=True)
+
+
+def test_port_published_on_loopback_is_marked_as_local_on_every_node() -> None:
+    port = PortSpec(target=80, publish=81, address="127.0.0.1")
+    (found,) = shop_addresses(shop(MeshCluster("n1", "n2"), port, "n2"))
     assert found == ExternalAddress(
         "web", "http", "http://127.0.0.1:81/", is_everywhere=True, is_local=True
     )

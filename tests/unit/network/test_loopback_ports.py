@@ -1,79 +1,121 @@
-"""Tests that a fixed port on 127.0.0.1 leads to its service from every node."""
+"""Tests that a port published on 127.0.0.1 leads to its service from every node, and only there."""
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
+from cube.model.ids import JobId
 from cube.model.job import JobSpec, PortSpec
+from cube.model.levels import spec_for_level, usable
 from cube.model.outcome import Rejected
-from tests.fakes.mesh_cluster import MeshCluster, address, container
-from tests.support.builders import group, job
+from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
+from tests.support.builders import facts, job
 
-LOCAL = PortSpec(80, 3000, address="127.0.0.1")
+LOCAL = PortSpec(80, publish=3000, address="127.0.0.1")
+PUBLIC = PortSpec(80, publish=3000)
+ON_ITS_HOST = PortSpec(80, 3000, address="127.0.0.1")
+NODES = ("n1", "n2", "n3")
 
 
 def app(name: str, port: PortSpec = LOCAL, count: int = 1) -> JobSpec:
     return job(name, {"g": container(ports={"in": port}, count=count)})
 
 
-def leads(cluster: MeshCluster, node: str) -> list[tuple[str, int, str, int]]:
-    ports = cluster.plan(node).loopback_ports
-    return [(one.address, one.port, one.endpoint.address, one.endpoint.port) for one in ports]
+def leads(cluster: MeshCluster, node: str, at: str = "127.0.0.1") -> set[str]:
+    ports = cluster.plan(node).published_at_loopback
+    assert {(one.address, one.port) for one in ports} <= {(at, 3000)}
+    return {to.address for one in ports for to in one.endpoints}
+
+
+def is_closed(cluster: MeshCluster, node: str) -> bool:
+    plan = cluster.plan(node)
+    public = [one for one in plan.host_ports if not one.is_private]
+    return not (public or plan.port_ranges or any(one.endpoints for one in plan.published))
 
 
 def running(spec: JobSpec, *nodes: str) -> tuple[MeshCluster, list[str]]:
-    cluster = MeshCluster("n1", "n2", "n3")
+    cluster = MeshCluster(*NODES)
     cluster.submit(spec)
     tasks = cluster.run(spec.name, "g", *nodes)
     return cluster, [address(task, int(node[1])) for task, node in zip(tasks, nodes, strict=True)]
 
 
-@pytest.mark.parametrize("at", ["127.0.0.1", "::1"])
-@pytest.mark.parametrize("count", [1, 3])
-def test_every_node_leads_the_port_to_the_task_and_publishes_nothing(at: str, count: int) -> None:
-    cluster, (task,) = running(app("shop", PortSpec(80, 3000, address=at, count=count)), "n2")
-    for node in ("n1", "n2", "n3"):
-        assert leads(cluster, node) == [("127.0.0.1", 3000 + n, task, 80 + n) for n in range(count)]
-        plan = cluster.plan(node)
-        assert (plan.published, plan.host_ports, plan.port_ranges) == ((), (), ())
-
-
-def test_node_with_a_replica_uses_its_own() -> None:
-    cluster, tasks = running(app("shop", count=2), "n1", "n2")
-    assert [one[2] for node in ("n1", "n2") for one in leads(cluster, node)] == tasks
-
-
 @pytest.mark.parametrize(
-    "port", [PortSpec(80, address="127.0.0.1"), PortSpec(80, 3000, address="192.0.2.1")]
+    ("given", "at"), [("127.0.0.1", "127.0.0.1"), ("::1", "127.0.0.1"), ("127.0.0.2", "127.0.0.2")]
 )
-def test_other_ports_with_an_address_stay_on_their_node(port: PortSpec) -> None:
-    assert leads(running(app("shop", port), "n2")[0], "n1") == []
+def test_every_node_leads_the_port_to_the_task_and_opens_nothing_else(given: str, at: str) -> None:
+    cluster, tasks = running(app("shop", replace(LOCAL, address=given)), "n2")
+    for node in NODES:
+        assert leads(cluster, node, at) == set(tasks)
+        assert is_closed(cluster, node)
 
 
-def test_host_port_of_another_job_keeps_its_clients() -> None:
+def test_every_node_leads_a_range_to_one_task() -> None:
+    cluster, tasks = running(app("shop", replace(LOCAL, count=3), count=2), "n2", "n2")
+    for node in NODES:
+        ports = [one for one in cluster.plan(node).loopback_ports if one.port < 4000]
+        found = [(one.address, one.port, one.endpoint.address, one.endpoint.port) for one in ports]
+        assert found == [("127.0.0.1", 3000 + n, tasks[0], 80 + n) for n in range(3)]
+        assert is_closed(cluster, node)
+
+
+def test_node_spreads_over_its_own_replicas_or_else_over_all() -> None:
+    cluster, tasks = running(app("shop", count=4), "n1", "n1", "n2", "n2")
+    assert [leads(cluster, node) for node in NODES] == [{*tasks[:2]}, {*tasks[2:]}, {*tasks}]
+
+
+def test_node_avoids_its_own_replica_until_that_serves() -> None:
+    cluster = MeshCluster(*NODES)
+    cluster.submit(app("shop", count=2))
+    _, other = cluster.run("shop", "g", "n1", "n2", state="scheduled")
+    cluster.report(other, "running")
+    assert leads(cluster, "n1") == {address(other, 2)}
+
+
+@pytest.mark.parametrize("before", [PUBLIC, ON_ITS_HOST])
+def test_old_task_serves_only_the_loopback_once_the_port_is_limited(before: PortSpec) -> None:
+    cluster, tasks = running(app("shop", before), "n2")
+    cluster.submit(app("shop"))
+    for node in NODES:
+        assert leads(cluster, node) == set(tasks)
+        assert is_closed(cluster, node)
+
+
+def test_old_task_stays_closed_when_the_port_becomes_public() -> None:
     cluster, _ = running(app("shop"), "n2")
-    cluster.submit(job("tool", {"g": group(ports={"in": PortSpec(host=3000)})}))
-    cluster.run("tool", "g", "n1")
-    assert leads(cluster, "n1") == [] and leads(cluster, "n3") != []
+    cluster.submit(app("shop", PUBLIC))
+    assert all(is_closed(cluster, node) for node in NODES)
 
 
-def test_second_job_is_refused_the_port_until_the_first_is_removed() -> None:
+def test_host_port_with_an_address_stays_on_its_node() -> None:
+    plan = running(app("shop", ON_ITS_HOST), "n2")[0].plan("n1")
+    assert plan.published_at_loopback == plan.loopback_ports == ()
+
+
+def test_task_outside_the_network_binds_loopback_and_gets_no_clients_from_other_nodes() -> None:
+    cluster = MeshCluster("n1", mesh_facts("n2", mesh=facts("n2").mesh))
+    cluster.submit(app("shop"))
+    (task,) = cluster.run("shop", "g", "n2")
+    assert [port.address for port in task.ports] == ["127.0.0.1"]
+    assert leads(cluster, "n1") == set()
+
+
+@pytest.mark.parametrize("port", [replace(LOCAL, address="::1"), PUBLIC, ON_ITS_HOST])
+def test_second_job_is_refused_the_port_until_the_first_is_removed(port: PortSpec) -> None:
     cluster, _ = running(app("shop"), "n2")
-    outcome = cluster.submit(app("blog", PortSpec(81, 3000, address="::1")))
+    outcome = cluster.submit(app("blog", port))
     assert isinstance(outcome, Rejected)
-    assert "port 3000/tcp of 127.0.0.1 is used by job shop" in outcome.message
+    assert "port 3000/tcp is published by job shop" in outcome.message
     cluster.do(c.DeleteJob("shop"))
-    assert not isinstance(cluster.submit(app("blog")), Rejected)
+    assert not isinstance(cluster.submit(app("blog", port)), Rejected)
 
 
-def test_jobs_that_already_share_a_port_keep_it_where_they_run() -> None:
-    cluster, (shop,) = running(app("shop"), "n2")
-    with patch("cube.statemachine.handlers.network._loopback_conflict", return_value=None):
-        cluster.submit(app("blog"))
-    blog = address(cluster.run("blog", "g", "n1")[0], 1)
-    found = [[one[2] for one in leads(cluster, node)] for node in ("n1", "n2", "n3")]
-    assert found == [[blog], [shop], []]
-    assert not isinstance(cluster.submit(app("blog", count=2)), Rejected)
+def test_port_is_a_host_port_while_older_nodes_would_make_it_public() -> None:
+    state = replace(MeshCluster(*NODES).state, level=4)
+    old = spec_for_level(app("shop"), 4)
+    assert old.groups["g"].ports == {"in": ON_ITS_HOST}
+    assert not isinstance(usable(state, c.SubmitJob(old, JobId("j1"))), str)
+    forced = replace(old, groups={"g": replace(old.groups["g"], ports={"in": LOCAL})})
+    assert isinstance(usable(state, c.SubmitJob(forced, JobId("j1"))), str)

@@ -214,7 +214,7 @@ def endpoints(network: NodeNetwork) -> set[Endpoint]:
         found.update(service.endpoints)
         for port in service.by_port:
             found.update(port.endpoints)
-    for published in network.published:
+    for published in (*network.published, *network.published_at_loopback):
         found.update(published.endpoints)
     found.update(
         Endpoint(entry.endpoint.address) for entry in network.port_ranges if entry.endpoint

@@ -236,6 +236,8 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
         slot = f"numgen random mod {count} map"
         lines.append(f"ip daddr {services} dnat ip to ip daddr . {slot} @vips_{count}")
     rules = "\n    ".join(lines)
+    loopback = "ip daddr 127.0.0.0/8 dnat ip to ip daddr . meta l4proto . th dport"
+    spread = [f". numgen random mod {n} map @at_loopback_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
     gate = gateway(wanted.range, wanted.number)
     process = f"ip daddr {gate} meta l4proto . th dport @processes dnat ip to {processes_at}"
     processes = f"meta l4proto tcp {process}\n    iifname {names.inbound} {process}"
@@ -248,7 +250,8 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
     jump to_task
   }}
   chain output {{ type nat hook output priority -105;
-    ip daddr 127.0.0.0/8 dnat ip to ip daddr . meta l4proto . th dport map @loopback
+    {_each(loopback, spread, "")}
+    {loopback} map @loopback
     {local} map @private_ports
     jump to_task
   }}
@@ -398,6 +401,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     {await_flush}
     ip daddr @gone goto refuse
     ip daddr @served drop
+    ip daddr . meta l4proto . th dport @open_at_loopback drop
     ip daddr {services} goto refuse
   }}
 """

@@ -69,6 +69,13 @@ def filled(
         for entry in {(p.address, p.protocol, p.port): p for p in wanted.loopback_ports}.values()
     ]
     yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
+    local = {
+        f"{entry.address} . {entry.protocol} . {entry.port}": entry.endpoints
+        for entry in wanted.published_at_loopback
+        if entry.endpoints
+    }
+    yield from _balanced("at_loopback", f"ip daddr . {port}", at, local.items())
+    yield NftSet("set", "open_at_loopback", f"typeof ip daddr . {port}", list(local))
     bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
     yield NftSet("set", "bound", "type ether_addr . ipv4_addr", bound)
     for name, has_tasks in (("open", True), ("closed", False)):

@@ -27,6 +27,9 @@ def routes(network: NodeNetwork) -> Routes:
     ports = [p for p in (*network.host_ports, *network.loopback_ports) if not p.is_private]
     entries = [("", p.protocol, p.port, 1, p.endpoints) for p in network.published]
     entries += [(p.address, p.protocol, p.port, 1, (p.endpoint,)) for p in ports]
+    entries += [
+        (p.address, p.protocol, p.port, 1, p.endpoints) for p in network.published_at_loopback
+    ]
     for p in network.port_ranges:
         entries.append(("", p.protocol, p.port, p.count, (p.endpoint,) if p.endpoint else ()))
     found: Routes = {}
