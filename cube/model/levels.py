@@ -35,6 +35,7 @@ from cube.model.job import (
 )
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
+from cube.model.storage.copies import inner_paths
 from cube.model.units import listed
 
 LEVEL = 5  # the highest feature level that this release supports
@@ -123,6 +124,7 @@ BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
 LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopback address
+MOUNT_POINTS_LEVEL = 5  # from then on, all nodes create mount points in read-only volumes
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
@@ -210,7 +212,21 @@ def usable(
         wanted = max(wanted, LOOPBACK_LEVEL)  # an older node would open it to everyone
     if isinstance(body, c.SubmitJob) and state.level < LARGE_JOBS_LEVEL and _is_large(body.spec):
         wanted = max(wanted, LARGE_JOBS_LEVEL)
+    if isinstance(body, c.SubmitJob) and state.level < MOUNT_POINTS_LEVEL:
+        known = state.job_named(body.spec.name)
+        if _mount_points(body.spec) - (_mount_points(known.spec) if known else set()):
+            wanted = max(wanted, MOUNT_POINTS_LEVEL)
     return _refusal(state, wanted) if wanted else body
+
+
+def _mount_points(spec: JobSpec) -> set[tuple[str, str]]:
+    """Return the volume and target of each mount point that a node may have to create."""
+    return {
+        (outer.source, inner.target)
+        for group in spec.groups.values()
+        for outer in group.mounts
+        for inner in inner_paths(outer, group.mounts)
+    }
 
 
 def _is_large(spec: JobSpec) -> bool:
