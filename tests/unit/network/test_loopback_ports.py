@@ -91,7 +91,7 @@ def test_old_task_stays_closed_when_the_port_becomes_public() -> None:
 
 def test_host_port_with_an_address_stays_on_its_node() -> None:
     plan = running(app("shop", ON_ITS_HOST), "n2")[0].plan("n1")
-    assert plan.published_at_loopback == plan.loopback_ports == ()
+    assert (plan.published_at_loopback, plan.loopback_ports) == ((), ())
 
 
 def test_task_outside_the_network_binds_loopback_and_gets_no_clients_from_other_nodes() -> None:
