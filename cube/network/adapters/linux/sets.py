@@ -64,18 +64,7 @@ def filled(
         ]
         yield NftSet("map", name, f"typeof {port} : {at}", host)
     yield NftSet("set", "outside_nodes", "type ipv4_addr", list(wanted.outside_nodes))
-    loopback = [
-        f"{entry.address} . {entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
-        for entry in {(p.address, p.protocol, p.port): p for p in wanted.loopback_ports}.values()
-    ]
-    yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
-    local = {
-        f"{entry.address} . {entry.protocol} . {entry.port}": entry.endpoints
-        for entry in wanted.published_at_loopback
-        if entry.endpoints
-    }
-    yield from _balanced("at_loopback", f"ip daddr . {port}", at, local.items())
-    yield NftSet("set", "open_at_loopback", f"typeof ip daddr . {port}", list(local))
+    yield from _loopback(wanted)
     bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
     yield NftSet("set", "bound", "type ether_addr . ipv4_addr", bound)
     for name, has_tasks in (("open", True), ("closed", False)):
@@ -122,6 +111,23 @@ def filled(
     yield NftSet("set", "allow", "type ipv4_addr . mark", allowed)
     itself = [f"{task.address} . {task.address}" for task in wanted.local_tasks]
     yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
+
+
+def _loopback(wanted: NodeNetwork) -> Iterator[NftSet]:
+    """Yield the sets and maps for the ports that are limited to one address."""
+    port, at = "meta l4proto . th dport", "ip daddr . th dport"
+    loopback = [
+        f"{entry.address} . {entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
+        for entry in {(p.address, p.protocol, p.port): p for p in wanted.loopback_ports}.values()
+    ]
+    yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
+    local = {
+        f"{entry.address} . {entry.protocol} . {entry.port}": entry.endpoints
+        for entry in wanted.published_at_loopback
+        if entry.endpoints
+    }
+    yield from _balanced("at_loopback", f"ip daddr . {port}", at, local.items())
+    yield NftSet("set", "open_at_loopback", f"typeof ip daddr . {port}", list(local))
 
 
 def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
