@@ -30,7 +30,8 @@ from cube.model.security import privileges
 DOCKER_LABELS_MAX = 128
 
 _HOST_GATEWAY = "host-gateway"  # the engine's alias for the host's address
-ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
+ENV_NAME = re.compile(r"[^=\x00-\x1f\x7f]+")
+ENV_NAME_ACCEPTED = "accepted: any characters except = and control characters"
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 ENGINE_ID_MAX = (1 << 31) - 1  # highest uid or gid in a container
 ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest id that Docker Engine accepts"
@@ -176,7 +177,7 @@ def _hook_env(table: Table) -> dict[str, str]:
     for name, value in table.entries(ENV_MAX, "variables"):
         text = as_text(value)
         if not ENV_NAME.fullmatch(name):
-            table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
+            table.error(name, "is not a name for a variable", ENV_NAME_ACCEPTED)
         elif text is None:
             table.error(name, f"must be text, not {kind(value)}")
         elif problem := text_problem(text, chars_max=ENV_VALUE_CHARS_MAX, lines=True):

@@ -12,7 +12,13 @@ from typing import Any
 
 from cube.jobfile.autoscale import check_autoscale, read_autoscale
 from cube.jobfile.command_keys import ARGV_ACCEPTED
-from cube.jobfile.docker import ENV_NAME, ID_TOO_HIGH, is_id_too_high, read_docker
+from cube.jobfile.docker import (
+    ENV_NAME,
+    ENV_NAME_ACCEPTED,
+    ID_TOO_HIGH,
+    is_id_too_high,
+    read_docker,
+)
 from cube.jobfile.group_keys import RESCHEDULE, RESOURCES, RESTART, UPDATE
 from cube.jobfile.keys import ENV_SECRET, ENV_SERVICE, GROUP
 from cube.jobfile.middlewares import read_middleware
@@ -265,8 +271,10 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
     services: dict[str, str] = {}
     total = 0
     for name, value in table.entries(ENV_MAX, "variables"):
-        if not ENV_NAME.fullmatch(name) or len(name) > ENV_NAME_CHARS_MAX:
-            table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
+        if not ENV_NAME.fullmatch(name):
+            table.error(name, "is not a name for a variable", ENV_NAME_ACCEPTED)
+        elif len(name) > ENV_NAME_CHARS_MAX:
+            table.error(name, f"is longer than {ENV_NAME_CHARS_MAX} characters")
         elif _ENV_RESERVED.fullmatch(name):
             table.error(name, "is set by Cube itself")
         elif isinstance(value, dict):

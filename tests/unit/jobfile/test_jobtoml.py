@@ -38,7 +38,7 @@ def test_written_job_file_omits_defaults_and_uses_units() -> None:
                 "stop_timeout": 90,
                 "resources": {"cpu": 0.1, "memory": 128 << 20},
                 "ports": {"http": {"target": 80, "host": 0}},
-                "env": {"delay": "10", "memory": "5", "A B": 'q"\x7f\n'},
+                "env": {"delay": "10", "memory": "5", "A=B": 'q"\x7f\n'},
                 "mounts": [{"type": "tmpfs", "target": "/t", "read_only": False}],
             }
         },
@@ -46,11 +46,11 @@ def test_written_job_file_omits_defaults_and_uses_units() -> None:
     with pytest.raises(Exception, match="is not a name for a variable"):
         parse_tree(tree)
     env = tree["groups"]["b"]["env"]  # type: ignore[index]
-    env["A-B.c"] = env.pop("A B")
+    env["A-B.c d"] = env.pop("A=B")
     spec = parse_tree(tree)
     assert job_toml(spec) == (
         'name = "a"\ntype = "service"\n\n[groups.b]\nimage = "x"\nstop_timeout = "90s"\n'
-        '[groups.b.env]\ndelay = "10"\nmemory = "5"\n"A-B.c" = "q\\"\\u007f\\n"\n'
+        '[groups.b.env]\ndelay = "10"\nmemory = "5"\n"A-B.c d" = "q\\"\\u007f\\n"\n'
         '[groups.b.resources]\ncpu = 0.1\nmemory = "128MiB"\n[groups.b.ports.http]\ntarget = 80\n'
         '[[groups.b.mounts]]\ntype = "tmpfs"\ntarget = "/t"\n'
     )
