@@ -11,8 +11,8 @@ from cube.cli.commands.tasks.task import restart_task
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
-from cube.cli.job_state import version_number
-from cube.cli.names import job_or_task
+from cube.cli.job_state import ENDED, serves, version_number
+from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
@@ -20,21 +20,26 @@ from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
 from cube.model.storage.stored_values import FROM_FILES
 from cube.model.views.jobs import DeploymentView
+from cube.model.views.tasks import TaskView
 
 FINAL_STATUSES = ("successful", "failed", "rolled_back")
+RESTART_WAIT_S = 300.0  # for each task of a group
 
 
 @command("restart", waits=True)
-@click.argument("name", metavar="JOB|TASK")
-@click.option("--detach", is_flag=True, help="Return immediately.")
+@click.argument("name", metavar="JOB|JOB/GROUP|TASK")
+@click.option("--detach", is_flag=True, help="Return immediately, or at a group's last task.")
 def restart(settings: Settings, name: str, detach: bool) -> None:
     """Replace all tasks of a job, following its update policy.
 
-    The spec is unchanged. A batch job runs again. A single TASK is restarted in place.
+    The spec is unchanged. A batch job runs again. A single TASK is restarted in place, and so
+    are the tasks of a group, one at a time.
     """
     client = settings.client
-    hint = "cube restart {job}    all its tasks, one after the other"
-    job_name, task_id = job_or_task(client, name, hint)
+    if names_group(name):
+        _restart_group(settings, name, detach)
+        return
+    job_name, task_id = job_of(client, name)
     if task_id is not None:
         restarted = restart_task(settings, task_id)
         settings.report.change(restarted)
@@ -44,6 +49,42 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
     follow(
         settings, client, client.restart_job(job_name), "restarts", began=started_at, detach=detach
     )
+
+
+def _restart_group(settings: Settings, name: str, detach: bool) -> None:
+    """Restart a group's tasks in place, each once the previous one serves again."""
+    client = settings.client
+    job, group_name = find_group(client, name)
+    name = f"{job.name}/{group_name}"
+    own = (one for one in client.tasks(job.name) if one.group == group_name and not one.one_off)
+    tasks = [one for one in own if one.node_id and one.desired == "run" and one.state not in ENDED]
+    if not tasks:
+        raise CommandError(FAILED, f"{name} has no running task", hint=f"cube why {job.name}")
+    tasks.sort(key=lambda one: (serves(one), one.slot))
+    for task in tasks:
+        changed = client.restart_task(task.id)
+        settings.report.change(changed)
+        note(f"restarting {task.name}")
+        if detach and task is tasks[-1]:
+            settings.report.done(f"restarting {name}", "detached")
+            return
+        _await_restart(settings, task)
+    settings.report.done(f"restarted {name}")
+    note(f"restarted {name}. next: cube ps {job.name}")
+
+
+def _await_restart(settings: Settings, before: TaskView) -> None:
+    """Wait until a restarted task serves or has completed. May raise CommandError."""
+    ends_at = time.monotonic() + (settings.timeout_s or RESTART_WAIT_S)
+    hint = f"cube why {before.job}"
+    while (task := settings.client.task(before.id)).state != "completed":
+        if serves(task) and (task.attempt > before.attempt or before.state != "running"):
+            return
+        if task.state in ENDED:
+            raise CommandError(FAILED, f"{task.name} did not start again", hint=hint)
+        if time.monotonic() > ends_at:
+            raise CommandError(TIMED_OUT, f"timed out: {task.name} is not healthy yet", hint=hint)
+        time.sleep(POLL_S)
 
 
 @command("rollback", waits=True)
