@@ -34,6 +34,41 @@ NAMES = CHECKOUT / "tests" / "e2e" / "names.yaml"
 SHOP = Path(__file__).with_name("shop.yaml")
 WEB, DB, PUBLISHED, DB_PORT = "shop.web", "shop.db", 8080, 5432
 EVERYWHERE = (1, 2, 3)
+MEMBERS = ("m1", "m2", "m3")
+QUORUM = """
+name: quorum
+x-member: &member
+  image: busybox
+  environment: {{REVISION: "{revision}"}}
+  command:
+    - sh
+    - -c
+    - |
+      log() {{ echo $$1 $$(cat /proc/uptime) >> /data/log; }}
+      trap 'rm /tmp/ready; log down; exit' TERM
+      sleep 1; log up; touch /tmp/ready; sleep 999 & wait
+  healthcheck: {{test: test -f /tmp/ready, interval: 1s, start_period: 60s, start_interval: 1s}}
+  deploy: {{update_config: {{monitor: 1s}}}}
+  depends_on: [busy1, busy2]
+x-busy: &busy {{image: busybox, init: true, command: sleep 999}}
+services:
+  m1: {{<<: *member, volumes: ["m1:/data"]}}
+  m2: {{<<: *member, volumes: ["m2:/data"]}}
+  m3: {{<<: *member, volumes: ["m3:/data"]}}
+  busy1:
+    <<: *busy
+    deploy:
+      placement: {{constraints: [node.hostname == {busy[0]}]}}
+      resources: &load {{reservations: {{cpus: "0.5", memory: 256M}}}}
+      update_config: {{monitor: 1s}}
+  busy2:
+    <<: *busy
+    deploy:
+      placement: {{constraints: [node.hostname == {busy[1]}]}}
+      resources: *load
+      update_config: {{monitor: 1s}}
+volumes: {{m1: {{}}, m2: {{}}, m3: {{}}}}
+"""
 
 
 def test_compose_services_find_each_other_before_and_after_host_reboot() -> None:
@@ -373,6 +408,27 @@ def test_address_that_a_client_resolved_once_follows_the_service(
     with pytest.raises(ConnectionRefusedError):
         wait_for_web(shop)[0].dial(cached, 80)  # it shares no network with app
     shop.cube("stop", "cached")
+
+
+def test_quorum_gets_three_hosts_under_unequal_load_and_restarts_one_member_at_a_time(
+    shop: Networked, tmp_path: Path
+) -> None:
+    """Each member logs when it stops and when it is ready, by the clock that the hosts share."""
+    file = tmp_path / "compose.yaml"
+    names = [agent.name for agent in shop.agents]
+    file.write_text(QUORUM.format(revision=1, busy=names[1:]))
+    shop.cube("run", str(file))
+    assert len({home for name in MEMBERS for home in shop.homes(name)}) == 3
+    file.write_text(QUORUM.format(revision=2, busy=names[1:]))
+    shop.cube("run", str(file))
+    logs = [shop.cube("exec", f"quorum.{name}.0", "--", "cat", "/data/log") for name in MEMBERS]
+    shop.cube("restart", "quorum/m1")
+    assert shop.cube("exec", "quorum.m1.0", "--", "grep", "-c", "up", "/data/log").strip() == "3"
+    shop.cube("rm", "--yes", "--purge", "quorum")
+    events = sorted(
+        (float(at), what) for log in logs for what, at, _ in map(str.split, log.splitlines())
+    )
+    assert [what for _, what in events] == ["up"] * 3 + ["down", "up"] * 3
 
 
 def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) -> None:
