@@ -213,6 +213,7 @@ class NodeVolumes:
             disk=lambda: self.disk,
             transfer=self.transfers.receive,
             pull_image=pull_image,
+            clock=outside.time,
         )
         failover = FailoverRunner(disk=lambda: self.disk, pull_image=pull_image)
         return {

@@ -18,7 +18,7 @@ from cube.model.outcome import Rejected
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.why import shared_hosts
+from cube.scheduler.why import shared_hosts, volumes
 from cube.scheduler.why.explain import explain, explain_job
 from cube.scheduler.why.suggest import UNDO, Remedy, candidates
 from cube.scheduler.work import PlacementRequest
@@ -41,10 +41,17 @@ class Tried(msgspec.Struct, frozen=True):
 
 def why(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
     """Return the result of scheduler.why.explain.explain, with verified suggestions added."""
-    found = explain(state, now_ms, job_name)
+    found = _with_suggestions(state, now_ms, job_name)
     job = state.job_named(job_name)
     if job is not None and not job.stopped:
+        found += volumes.awaiting_peers(state, job, now_ms)
         found += shared_hosts.explain(state, job, now_ms)
+    return found
+
+
+def _with_suggestions(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
+    found = explain(state, now_ms, job_name)
+    job = state.job_named(job_name)
     if job is None or not any(
         explanation.kind in (ExplanationKind.UNPLACED, ExplanationKind.WAITING)
         for explanation in found

@@ -3,7 +3,8 @@
 No key marks a quorum, so it is inferred. A service's groups are *peers* if they run the same image,
 in any version, and each keeps data of its own. So are the replicas of one such group. One image may
 serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums` tells them
-apart by their names.
+apart by their names. Unrelated services may also share an image, so only `evident_quorums` are said
+to have a majority.
 
 An image's VOLUME is known only once a task has written to it, and it then ties the task to its
 node. Groups with the same image are therefore spread even without data, but only where no affinity
@@ -12,6 +13,7 @@ or policy says otherwise.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
@@ -26,8 +28,10 @@ from cube.model.lifecycle import TaskState
 from cube.model.numbering import QUORUM_MIN, unnumbered
 from cube.model.reasons import StopReason
 from cube.model.storage.copies import copied_volumes
+from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
 from cube.model.storage.volumes import Volume, plain_path, shared_by, written_by
 from cube.model.task import Task
+from cube.model.volume_sets import set_or_alone
 from cube.scheduler import filters
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.restart import up_to_date
@@ -35,6 +39,7 @@ from cube.scheduler.rollout import settled_at_ms
 from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 
 REPLICAS_MAX = 64  # a larger group is not a quorum
+_WORD = re.compile(r"[\w-]+")
 _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
 
 
@@ -123,6 +128,38 @@ def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
     return [*found, rest] if rest else found
 
 
+def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
+    """Return the sets of peers that are numbered alike, are replicas, or name each other."""
+    found: list[list[str]] = []
+    for quorum in quorums(spec, names):
+        is_alike = len(set(map(unnumbered, quorum))) == 1
+        found += [quorum] if is_alike else _acquainted(spec, quorum)
+    return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
+
+
+def _acquainted(spec: JobSpec, names: Sequence[str]) -> list[list[str]]:
+    """Split groups into sets that are connected by the names in their commands and variables.
+
+    An application's worker and scheduler may both name its web server. A name that is not returned
+    therefore counts only if it comes from several members that are alike, as from a master's copies.
+    """
+    texts: dict[str, list[str]] = {}
+    for name in names:
+        group = spec.groups[name]
+        values = (value for _, value in sorted(group.env.items()) if isinstance(value, str))
+        texts[name] = [*group.entrypoint, *group.command, *values]
+    named = {name: set(_WORD.findall(" ".join(texts[name]))) - {name} for name in names}
+    sets = {name: {name} for name in names}
+    for name in names:
+        alike = [n for n in names if unnumbered(n) == unnumbered(name) or texts[n] == texts[name]]
+        for other in named[name].intersection(names):
+            followers = members_of(spec, (one for one in alike if other in named[one]))
+            if name in named[other] or len(followers) > 1:
+                joined = sets[name] | sets[other]
+                sets |= dict.fromkeys(joined, joined)
+    return [sorted(one) for name, one in sets.items() if name == min(one)]
+
+
 def _quorum_of(spec: JobSpec, names: Iterable[str], name: str) -> list[str]:
     return next(one for one in quorums(spec, names) if name in one)
 
@@ -139,6 +176,13 @@ def homes_of(state: ClusterState, job: Job, names: Collection[str]) -> dict[Memb
         for volume in local_volumes(state, job, name, groups[name], slot)[:1]:
             homes[name, slot] = volume.node_id
     return homes
+
+
+def moved_by(state: ClusterState, job: Job, operations: Iterable[VolumeOperation]) -> set[Member]:
+    """Return the job's members whose volumes these operations move."""
+    moves = (one.request for one in operations if one.request.kind is OperationKind.MOVE)
+    slots = (slot for one in moves for slot in set_or_alone(state, one.source, one.names[0]).slots)
+    return {(name, slot) for job_id, name, slot in slots if job_id == job.id}
 
 
 # Placement
@@ -198,7 +242,7 @@ def has_casualty(state: ClusterState, job: Job, name: str, tasks: Iterable[Task]
 
 
 def take_turns(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None:
-    """Withdraw the stops that would update a serving task while a peer is being replaced.
+    """Withdraw the stops that would update a serving task while a peer is being replaced or moved.
 
     A task that does not serve never waits, and neither does a first start. Among a group's own
     replicas, `update.parallelism` decides.
@@ -211,6 +255,8 @@ def take_turns(draft: WorkDraft, by_group: Mapping[str, Sequence[Task]]) -> None
         own = [task for task in updated if task.group in names]
         due = [task for task in own if task.serving and live[task.group, task.slot] == 1]
         leaving = {(task.group, task.slot) for task in own if not task.serving}
+        holding = (one for one in state.storage.active() if one.step is OperationStep.HOLDING)
+        leaving |= moved_by(state, job, holding)
         for task in due:
             if awaited := _awaited(draft, names, tasks, leaving, task.group):
                 draft.stops.remove((task.id, StopReason.UPDATE))
@@ -264,8 +310,8 @@ def _awaited(
 
 
 def _is_being_replaced(job: Job, task: Task, since_ms: int) -> bool:
-    """Return True if a slot's newest task is on its way out or in because of an update."""
+    """Return True if a slot's newest task is on its way out or in because of an update or a move."""
     if task.state is TaskState.LOST:
         return False
     is_new = up_to_date(job, task) and task.created_at_ms >= since_ms
-    return is_new or task.stop_reason is StopReason.UPDATE
+    return is_new or task.stop_reason in (StopReason.UPDATE, StopReason.VOLUME_MOVED)

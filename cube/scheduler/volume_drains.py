@@ -30,6 +30,7 @@ from cube.model.volume_sets import (
     tasks_of_set,
 )
 from cube.scheduler.move_targets import best_target, running_batch_task
+from cube.scheduler.peer_moves import awaited_turn
 from cube.scheduler.work import WorkDraft
 from cube.statemachine.handlers.volume_operations import displaced_backups, refusal
 
@@ -51,7 +52,8 @@ def next_move(
     """Return the volume move that the draining node should start now, or None.
 
     `seed` determines the move's id. If the volumes are being backed up, the move waits. After the
-    drain's deadline, the move starts anyway and cancels the backup.
+    drain's deadline, the move starts anyway and cancels the backup. It waits for the peers of its
+    tasks even then.
     """
     running = [
         one
@@ -69,6 +71,8 @@ def next_move(
         is_idle = running_batch_task(state, volume_set) is None
         deadline_ms = state.nodes[node_id].drain_deadline_ms or 0
         if now_ms < deadline_ms and displaced_backups(state, request):
+            continue
+        if awaited_turn(state, volume_set, now_ms):
             continue
         if is_due and is_idle and refusal(state, request) is None:
             return request
@@ -93,7 +97,8 @@ def possible_moves(
 def spare_moving_tasks(draft: WorkDraft) -> None:
     """Keep a drain from stopping tasks whose volumes are moving or are waiting to move.
 
-    Once a volume set's move has failed, the drain's deadline applies to its tasks again.
+    Once a volume set's move has failed, the drain's deadline applies to its tasks again, unless
+    they are waiting for a peer.
     """
     state = draft.state
     if draft.job.volumes_id not in state.volumes:
@@ -113,7 +118,9 @@ def spare_moving_tasks(draft: WorkDraft) -> None:
 def _will_move(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> bool:
     if any(operation.is_active for operation in _moves_of(state, volume_set)):
         return True
-    if _failures(state, volume_set, now_ms) or running_batch_task(state, volume_set):
+    if running_batch_task(state, volume_set):
+        return False
+    if _failures(state, volume_set, now_ms) and not awaited_turn(state, volume_set, now_ms):
         return False
     return _move_of(state, volume_set, now_ms, seed="") is not None
 

@@ -26,6 +26,7 @@ from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk, VolumeTransfer
 from cube.scheduler.move_targets import move_obstacles, running_batch_task
+from cube.scheduler.peer_moves import awaited_turn
 from cube.volumes.core import moves
 from cube.volumes.operation_loop import RunningOperation, StepProposer
 
@@ -42,7 +43,7 @@ _log = logging.getLogger(__name__)
 class MoveRunner:
     """The runner that copies a volume set to this node.
 
-    `disk` and `transfer` return the adapters, and may raise VolumeFailed.
+    `disk` and `transfer` return the adapters, and may raise VolumeFailed. `clock` gives cluster time.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class MoveRunner:
         disk: Callable[[], VolumeDisk],
         transfer: Callable[[StartVolumeOperation], VolumeTransfer],
         pull_image: PullImage,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._disk = disk
         self._transfer = transfer
         self._pull_image = pull_image
@@ -69,9 +72,19 @@ class MoveRunner:
         changed_bytes: list[int] = []
         while moves.needs_another_pass(changed_bytes):
             changed_bytes.append(await transfer.copy_live(operation.report))
+        while self._must_wait(operation):
+            await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+            if not self._must_wait(operation):  # catch up with what was written meanwhile
+                await transfer.copy_live(operation.report)
         _checked_set(operation.state, request)  # copying may have taken hours
         await operation.hold()
         await transfer.copy_final(operation.report)
+
+    def _must_wait(self, operation: RunningOperation) -> bool:
+        """Return True if a peer has failed or begun to move since a drain started this move."""
+        state, request = operation.state, operation.request
+        turn = awaited_turn(state, find_set(state, request), self._clock.now_ms())
+        return request.for_drain and turn is not None
 
 
 async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:

@@ -102,6 +102,7 @@ class Volumes:
             disk=lambda: disk,
             transfer=lambda request: Transfer(self, agent.host, request),
             pull_image=pull_image,
+            clock=outside.time,
         )
         standbys = StandbyLoop(
             node_id=node.id,

@@ -47,7 +47,8 @@ def explaining(what: str) -> Iterator[None]:
 @volume_argument
 @click.argument("node", metavar="[NODE]", default="", required=False)
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
-def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None:
+@yes_option
+def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bool) -> None:
     """Move a volume and its tasks to another node.
 
     The data is copied while the tasks run. The tasks are then stopped, the remaining changes are
@@ -68,6 +69,8 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None
             if settings.output != "json":
                 _print_move_plan(plan, f"cube volume move {name} {node or plan.target}")
             return
+        if plan.costs_majority:
+            confirm(f"move volume {name} and interrupt its quorum", yes=yes)
         with starting("move", name):
             operation = client.move_volume(name, node or plan.target)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"

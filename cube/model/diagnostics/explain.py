@@ -30,6 +30,9 @@ class Obstacle(enum.StrEnum):
     IN_USE = "in_use"  # a stopping task still uses a volume or directory
 
 
+AWAITS_PEER = "awaits_peer"  # the code of the reason why a drain waits for a peer to be repaired
+
+
 class ExplanationKind(enum.StrEnum):
     """The kind of problem that an explanation describes."""
 

@@ -148,3 +148,4 @@ class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     volumes: tuple[VolumeSetView, ...] = ()
     forecast: HostForecastView | None = None
+    warnings: tuple[str, ...] = ()

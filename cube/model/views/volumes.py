@@ -253,6 +253,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
     is the free space on the target. `interruption_max` is the estimated delay that copying adds to
     the restart if every file changes. A value is null if it could not be measured in time.
+    `costs_majority` is true if a quorum would stop working while the tasks restart.
     """
 
     volumes: tuple[str, ...]
@@ -263,6 +264,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: int | None
     interruption_max: float | None
     warnings: tuple[str, ...] = ()
+    costs_majority: bool = False
 
 
 class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
@@ -25,7 +25,8 @@ def shared_hosts(
 ) -> Iterator[tuple[str, SharedHostView]]:
     """Yield each node that peers share, or `only` that one, with the name of one of their groups."""
     for names in peers.peer_sets(state, job) if len(state.nodes) > 1 else ():
-        for quorum in peers.quorums(job.spec, names):
+        evident = peers.evident_quorums(job.spec, names)
+        for quorum in _sets(names, evident):
             homes = peers.homes_of(state, job, quorum)
             counts, size = Counter(homes.values()), len(peers.members_of(job.spec, quorum))
             for node_id, count in sorted(counts.items()):
@@ -36,15 +37,46 @@ def shared_hosts(
                 command = _move(state, job, here, node_id, counts, now_ms)
                 if len(quorum) == 1 and not (is_majority or command):
                     continue  # there are simply more replicas than nodes
-                labels = [n if job.spec.groups[n].count == 1 else f"{n}.{s}" for n, s in here]
                 reason = (
                     f"{count} of {size} peers share {state.name_of_node(node_id)} "
-                    f"({listed(labels, NAMES_SHOWN_MAX)})"
+                    f"({listed(_labels(job, here), NAMES_SHOWN_MAX)})"
                 )
-                if is_majority:
+                if is_majority and quorum in evident:
                     reason += ", so they have no majority without it"
+                elif is_majority:
+                    reason += ", which matters only if they form a quorum"
+                    is_majority = False
                 fix = command or _obstacle(state, job, here, counts, count)
                 yield here[0][0], SharedHostView(reason=reason, fix=fix, is_majority=is_majority)
+
+
+def _sets(names: Sequence[str], evident: list[list[str]]) -> list[list[str]]:
+    """Return the evident quorums, and the remaining peers as one more set."""
+    rest = [name for name in names if not any(name in quorum for quorum in evident)]
+    return [*evident, rest] if rest else evident
+
+
+def shared_after(state: ClusterState, job: Job, moves: Mapping[Member, str]) -> Iterator[str]:
+    """Yield a warning for each node that peers will share once members have moved to these nodes."""
+    for names in peers.peer_sets(state, job):
+        evident = peers.evident_quorums(job.spec, names)
+        for quorum in _sets(names, evident):
+            homes = peers.homes_of(state, job, quorum)
+            nodes = {one: moves.get(one, state.name_of_node(at)) for one, at in homes.items()}
+            size = len(peers.members_of(job.spec, quorum))
+            for node in sorted({moves[one] for one in nodes if one in moves}):
+                here = _labels(job, sorted(one for one, at in nodes.items() if at == node))
+                if len(here) > 1:
+                    is_majority = quorum in evident and 2 * len(here) >= size
+                    yield (
+                        f"{job.name}: {len(here)} of {size} peers will share {node} "
+                        f"({listed(here, NAMES_SHOWN_MAX)})"
+                        + (", so they will have no majority without it" if is_majority else "")
+                    )
+
+
+def _labels(job: Job, members: Sequence[Member]) -> list[str]:
+    return [name if job.spec.groups[name].count == 1 else f"{name}.{at}" for name, at in members]
 
 
 def explain(state: ClusterState, job: Job, now_ms: int) -> Iterator[Explanation]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.explain import AWAITS_PEER, Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.missing_data import describe_missing, remedies
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.diagnostics.volume_standbys import describe_return, describe_salvage, watched_set
@@ -13,9 +14,13 @@ from cube.model.storage.operations import OperationKind, OperationStep, VolumeDa
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.model.units import format_duration
+from cube.model.volume_claims import volume_reference
 from cube.model.volume_contents import mounted_by
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.locality import local_volumes
+from cube.scheduler.peer_moves import awaited_turn
+from cube.scheduler.precheck import draining_nodes
+from cube.scheduler.volume_drains import possible_moves
 from cube.scheduler.why.group import GroupView, task_count
 from cube.scheduler.why.standbys import describe_outlook, failover_hint
 
@@ -114,6 +119,32 @@ def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
             if volume_set is not None and task in tasks_of_set(view.state, volume_set):
                 return operation
     return None
+
+
+def awaiting_peers(state: ClusterState, job: Job, now_ms: int) -> Iterator[Explanation]:
+    """Report the tasks that a drain does not move until a peer is ready."""
+    for node_id in sorted(draining_nodes(state)):
+        for volume_set, request in possible_moves(state, node_id, now_ms, seed=""):
+            turn = awaited_turn(state, volume_set, now_ms)
+            name, node = request.names[0], state.name_of_node(node_id)
+            moves = [one.request for one in state.storage.active() if one.uses(node_id, name)]
+            is_manual = any(one.kind is OperationKind.MOVE and not one.for_drain for one in moves)
+            if turn is None or turn.task.job_id != job.id or is_manual:
+                continue
+            reference = volume_reference(state, node_id, name)
+            cancel = f"cube volume cancel {reference}; " if moves else ""
+            yield Explanation(
+                job.name,
+                turn.task.group,
+                (turn.task.slot,),
+                ExplanationKind.WAITING,
+                f"the drain of {node} is waiting: {turn.reason}",
+                reasons=(Reason(AWAITS_PEER, turn.reason),) if turn.costs_majority else (),
+                suggestions=(
+                    f"cube task show {turn.peer}    the drain continues once it is ready",
+                    f"{cancel}cube volume move --yes {reference}    moves it without waiting",
+                ),
+            )
 
 
 def held(view: GroupView) -> Iterator[Explanation]:

@@ -66,7 +66,9 @@ class Moving:
         caught_up = asyncio.Event()
         caught_up.set()
         disk = cast("VolumeDisk", self)
-        runner = MoveRunner(disk=lambda: disk, transfer=lambda _: self, pull_image=self.pull)
+        runner = MoveRunner(
+            disk=lambda: disk, transfer=lambda _: self, pull_image=self.pull, clock=VirtualClock()
+        )
         loops = VolumeLoops(
             node_id=self.cluster.node(name),
             states=self.cluster,

@@ -33,6 +33,7 @@ from cube.volumes.operation_loop import OperationLoop, RunningOperation
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.standbys import FakeVolumeDisk
 from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import advance, data_on, start
 from tests.support.waiting import until
 
@@ -88,7 +89,9 @@ async def test_move_starts_from_the_standbys_copy_if_its_target_has_it(
     transfer = AsyncMock(measure=AsyncMock(return_value={}))
     transfer.copy_live.side_effect = copy_live
     assert start(cluster, "move", "a", target) == Done()
-    runner = MoveRunner(disk=lambda: disk, transfer=lambda _: transfer, pull_image=AsyncMock())
+    runner = MoveRunner(
+        disk=lambda: disk, transfer=lambda _: transfer, pull_image=AsyncMock(), clock=VirtualClock()
+    )
     await runner(running(cluster))
     assert seen == [expected]
     transfer.copy_final.assert_awaited_once()

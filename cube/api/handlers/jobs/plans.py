@@ -20,7 +20,7 @@ from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job, refused_sites
 from cube.api.handlers.storage import adoption
-from cube.api.handlers.storage.plans import drained_volumes
+from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
 from cube.compose.terms import Advice
@@ -268,7 +268,8 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
 
     def view(found: DryRun) -> NodePlanView:
         plan = _node_plan(state, node, body.action, found.jobs, found.cut)
-        return msgspec.structs.replace(plan, volumes=drained_volumes(state, node))
+        volumes, warnings = drained_volumes(state, node), drain_warnings(state, node, found.jobs)
+        return msgspec.structs.replace(plan, volumes=volumes, warnings=warnings)
 
     return await _dry_run_reply(call, state, commands.SetDrain(node.id, deadline_ms), view)
 

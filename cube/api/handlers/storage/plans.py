@@ -23,6 +23,7 @@ from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import describe_rescue
 from cube.model.errors import VolumeFailed
@@ -46,7 +47,9 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
+from cube.scheduler.peer_moves import majority_at_risk
 from cube.scheduler.volume_drains import possible_moves
+from cube.scheduler.why.shared_hosts import shared_after
 from cube.scheduler.why.standbys import reopening_commands
 from cube.statemachine.handlers.volume_operations import TAKES_NO_TASKS, refusal
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
@@ -116,6 +119,13 @@ async def plan_move(
     warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
         warnings += (f"the move fails unless {task.name} finishes while the data is being copied",)
+    for job in jobs_of_set(state, volume_set):
+        moves = {
+            (name, at): target.name for job_id, name, at in volume_set.slots if job_id == job.id
+        }
+        warnings += tuple(shared_after(state, job, moves))
+    if risk := majority_at_risk(state, volume_set, state.now_ms):
+        warnings += (risk.reason,)
     return request, MovePlan(
         volumes=names,
         source=source.name,
@@ -125,6 +135,7 @@ async def plan_move(
         free_bytes=space.free_bytes,
         interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
         warnings=warnings,
+        costs_majority=risk is not None,
     )
 
 
@@ -447,10 +458,14 @@ def bind_mount_warnings(
     return tuple(sorted(warnings))
 
 
+def _as_draining(state: ClusterState, node: Node) -> ClusterState:
+    draining = msgspec.structs.replace(node, drain_deadline_ms=state.now_ms)
+    return msgspec.structs.replace(state, nodes=state.nodes.set(node.id, draining))
+
+
 def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...]:
     """Return the node's volume sets, each with the node that a drain would move it to."""
-    draining = msgspec.structs.replace(node, drain_deadline_ms=state.now_ms)
-    state = msgspec.structs.replace(state, nodes=state.nodes.set(node.id, draining))
+    state = _as_draining(state, node)
     moves = possible_moves(state, node.id, state.now_ms, seed="")
     targets = {found.names: state.name_of_node(request.target) for found, request in moves}
     restored = tuple(
@@ -474,6 +489,23 @@ def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...
         )
         for found in sets_on(state, node.id)
     )
+
+
+def drain_warnings(
+    state: ClusterState, node: Node, effects: Sequence[JobEffect]
+) -> tuple[str, ...]:
+    """Return a warning for each peer that a drain would wait for, or put beside another."""
+    state = _as_draining(state, node)
+    warnings = [
+        f"the drain will wait: {risk.reason}"
+        for volume_set, _ in possible_moves(state, node.id, state.now_ms, seed="")
+        if (risk := majority_at_risk(state, volume_set, state.now_ms))
+    ]
+    for effect in effects:
+        if job := state.job_named(effect.job):
+            moves = {(one.group, one.slot): one.node for one in effect.moves if one.node}
+            warnings += shared_after(state, job, moves)
+    return tuple(warnings)
 
 
 def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:

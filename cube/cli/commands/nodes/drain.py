@@ -20,6 +20,7 @@ from cube.cli.output import note, print_json_result
 from cube.cli.waiting.progress import Display, Lines
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.model.diagnostics.explain import AWAITS_PEER
 from cube.model.task import PULLING
 from cube.model.units import listed, plural
 from cube.model.views.dry_runs import NodePlanView
@@ -107,6 +108,7 @@ class DrainWatch:
         # maps each job/group to whether its tasks stay on the node until the drain deadline
         self._stays: dict[str, bool] = {}
         self._explained: dict[str, set[str]] = {}  # the lines shown so far, by job
+        self._stalled: set[str] = set()  # the jobs that have been explained in full
         self._explain_at = 0.0
         # maps each task name to the job versions that are currently serving under that name
         self._versions: dict[str, set[int]] = {}
@@ -125,7 +127,7 @@ class DrainWatch:
             self._shown.pause()
 
     def _until_empty(self, known_unplaced: set[str]) -> DrainOutcome:
-        started_at = time.monotonic()
+        began_at = started_at = time.monotonic()
         emptied_at: float | None = None
         while True:
             at = time.monotonic()
@@ -156,9 +158,9 @@ class DrainWatch:
                     if not (waits and self._volumes and self._volumes.finds_new_volumes()):
                         return left
                     emptied_at = None
-            elif at - started_at > EXPLAIN_AFTER_S and at >= self._explain_at:
+            elif at - began_at > EXPLAIN_AFTER_S and at >= self._explain_at:
                 self._explain_at = at + EXPLAIN_EVERY_S
-                self._explain(moving.values())
+                self._explain(moving.values(), is_stalled=at - started_at > EXPLAIN_AFTER_S)
             if moving and self._timeout_s is not None and at - started_at > self._timeout_s:
                 names = ", ".join(sorted(moving)[:NAMED_MAX])
                 raise CommandError(
@@ -268,10 +270,11 @@ class DrainWatch:
             self._stays[key] = is_bound or has_volume
         return self._stays[key] and task.desired == "run"
 
-    def _explain(self, moving: Iterable[TaskView]) -> None:
-        """Explain once why each job's tasks have not moved, and after that only report on pulls."""
+    def _explain(self, moving: Iterable[TaskView], *, is_stalled: bool) -> None:
+        """Explain once why each job's tasks have stalled. Otherwise, report only pulls and peers."""
         for job in sorted({task.job for task in moving}):
-            is_first = job not in self._explained
+            is_first = is_stalled and job not in self._stalled
+            self._stalled |= {job} if is_stalled else set()
             shown = self._explained.setdefault(job, set())
             try:
                 explanations = self._client.why(job).explanations
@@ -279,11 +282,13 @@ class DrainWatch:
                 continue  # the job was removed in the meantime
             for item in explanations:
                 line = f"  {job}.{item.group}: {clean(item.summary)}"
-                is_pull = any(reason.code == PULLING for reason in item.reasons)
-                if line not in shown and (is_first or is_pull):
+                codes = {reason.code for reason in item.reasons}
+                if line not in shown and (is_first or codes & {PULLING, AWAITS_PEER}):
                     shown.add(line)
                     self._shown.pause()
                     note(line)
+                    for hint in item.suggestions if AWAITS_PEER in codes else ():
+                        note(f"    try: {clean(hint)}")
 
 
 JOBS_NAMED_MAX = 3  # maximum number of jobs named in hints
@@ -309,14 +314,16 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     """Move a node's tasks to other nodes and stop placing new tasks on it.
 
     Tasks move according to their group's update policy. Volumes move with their tasks, one set at a
-    time. The deadline does not stop a task whose volume is being copied. The command waits until
-    the tasks that were healthy are healthy on their new nodes.
+    time. The deadline does not stop a task whose volume is being copied or that is waiting for a
+    peer. The command waits until the tasks that were healthy are healthy on their new nodes.
 
     The exit code is 3 if a task does not fit on any other node. To find such tasks in advance, run
     `cube plan drain`.
     """
     client = settings.client
     plan = client.plan_node(name, "drain", deadline)
+    for warning in plan.warnings:
+        note(f"warning: {clean(warning)}")
     unplaced = displaced(plan)
     if unplaced:
         those = "that task" if len(unplaced) == 1 else "those tasks"
