@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.derived import once_per_object
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.next_images import STOPS_AFTER_PULL, node_with_image
 from cube.model.reasons import StopReason
@@ -64,17 +65,22 @@ def _record(state: ClusterState, job: Job, group: str, slot: int, name: str) -> 
     return None if volume is None or is_loose(state, volume) else volume
 
 
+@once_per_object
+def _followers(spec: JobSpec) -> dict[str, list[tuple[str, GroupSpec]]]:
+    """Map a group's name to the groups that use its network."""
+    found: dict[str, list[tuple[str, GroupSpec]]] = {}
+    for name, group in spec.groups.items():
+        if group.partner:
+            found.setdefault(group.partner, []).append((name, group))
+    return found
+
+
 def _own_volumes(
     state: ClusterState, job: Job, name: str, group: GroupSpec, slot: int
 ) -> tuple[Volume, ...]:
     volumes: dict[tuple[str, NodeId], Volume] = {}
     # Groups that share this group's network run on the same node, so their volumes count too.
-    followers = [
-        (other_name, group_spec)
-        for other_name, group_spec in job.spec.groups.items()
-        if group_spec.partner == name
-    ]
-    for group_name, group_spec in ((name, group), *followers):
+    for group_name, group_spec in ((name, group), *_followers(job.spec).get(name, ())):
         for record in records_of(group_name, slot, group_spec):
             volume = state.volume(job.volumes_id, *record) or _existing(state, job, *record)
             if volume is not None and not is_loose(state, volume):

@@ -20,10 +20,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.derived import once_per_object
+from cube.model.derived import once_per_change, once_per_object
 from cube.model.ids import NodeId
 from cube.model.images.references import canonical, repository
-from cube.model.job import JobSpec, JobType, PlacementPolicy
+from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy
 from cube.model.lifecycle import TaskState
 from cube.model.numbering import QUORUM_MIN, unnumbered
 from cube.model.reasons import StopReason
@@ -41,6 +41,7 @@ from cube.scheduler.work import Member, Peers, WaitCause, Waiting, WorkDraft
 REPLICAS_MAX = 64  # a larger group is not a quorum
 _WORD = re.compile(r"[\w-]+")
 _DENSE = (PlacementPolicy.BINPACK, PlacementPolicy.GREEDY)
+_Crowds = tuple[Counter[NodeId], Counter[NodeId]]
 
 
 class _Family(msgspec.Struct, frozen=True):
@@ -66,23 +67,20 @@ def _families(spec: JobSpec) -> dict[str, _Family]:
     found: dict[str, _Family] = {}
     for names in by_image.values():
         if len(members_of(spec, names)) > 1:
-            own = {name: _own_storage(spec, name, names) for name in names}
+            sharers = Counter(one for name in names for one in shared_by(spec.groups[name]))
+            own = {name: _own_storage(spec.groups[name], sharers) for name in names}
             declared = frozenset(n for n in names if own[n] - copied_volumes(spec.groups[n]))
             seeded = frozenset((n, volume) for n in names if n not in declared for volume in own[n])
             found |= dict.fromkeys(names, _Family(tuple(names), declared, seeded))
     return found
 
 
-def _own_storage(spec: JobSpec, name: str, family: Sequence[str]) -> set[str]:
-    group = spec.groups[name]
+def _own_storage(group: GroupSpec, sharers: Counter[str]) -> set[str]:
+    """Return the storage that each task has to itself. `sharers` counts a shared volume's groups."""
     own = set(written_by(group))
     own -= {plain_path(mount.source) for mount in group.mounts if mount.is_network}
-    if group.count > 1:
-        own -= set(shared_by(group))
-    for other in family if own else ():
-        if other != name:
-            own -= set(shared_by(spec.groups[other]))
-    return own
+    exclusive = shared_by(group) if group.count == 1 else ()
+    return {one for one in own if sharers[one] == (one in exclusive)}
 
 
 def members_of(spec: JobSpec, names: Iterable[str]) -> list[Member]:
@@ -221,12 +219,22 @@ def _destined(state: ClusterState, job: Job, names: Sequence[str]) -> dict[Membe
     return homes
 
 
-def crowding(state: ClusterState, job: Job, name: str) -> tuple[Counter[NodeId], Counter[NodeId]]:
+def crowding(state: ClusterState, job: Job, name: str) -> _Crowds:
     """Count by node the members of the group's quorum, and all of its peers."""
-    names = peers_of(state, job, name)
-    homes = homes_of(state, job, names) if names else {}
-    quorum = _quorum_of(job.spec, names, name) if names else []
-    return Counter(at for (one, _), at in homes.items() if one in quorum), Counter(homes.values())
+    known = _crowds(state, job)
+    if name not in known:
+        names = peers_of(state, job, name)
+        homes = homes_of(state, job, names) if names else {}
+        for quorum in quorums(job.spec, names):
+            members = Counter(at for (one, _), at in homes.items() if one in quorum)
+            known |= dict.fromkeys(quorum, (members, Counter(homes.values())))
+    return known.get(name) or (Counter(), Counter())
+
+
+@once_per_change
+def _crowds(_state: ClusterState, _job: Job) -> dict[str, _Crowds]:
+    """Return a cache of crowding(), which is emptied when an argument changes."""
+    return {}
 
 
 # Rollouts
