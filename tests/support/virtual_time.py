@@ -1,13 +1,13 @@
 """An event loop whose clock jumps forward whenever all tasks are waiting.
 
-Long sleeps finish instantly and every run is deterministic. Sockets, threads and subprocesses are
-not supported.
+Long sleeps finish instantly and every run is deterministic. Work that is handed to a thread is done
+at once instead. Sockets and subprocesses are not supported.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 # the wall-clock time that corresponds to event loop time 0
@@ -38,6 +38,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         return self.virtual_s
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: object, func: Callable[..., T], *args: Any
+    ) -> asyncio.Future[T]:
+        async def call() -> T:
+            return func(*args)
+
+        return self.create_task(call())
 
     def _process_events(self, event_list: list[Any]) -> None:
         pass
