@@ -50,7 +50,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     *[
         (f'docker.security_opt = ["{word}"]', "docker.security_opt[0]", "no-new-privileges",
          _host(SecurityOpt=[word]))
-        for word in ("", "nonsense", "no-new-privileges:maybe", "systempaths=unconfined", "a=b")
+        for word in ("", "nonsense", "no-new-privileges:maybe", "systempaths=masked", "a=b")
     ],
     ('docker.network_mode = "container:"', "docker.network_mode", "not accepted",
      _host(NetworkMode="container:")),

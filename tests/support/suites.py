@@ -85,6 +85,9 @@ FEATURES = {
     "taking over Docker Compose's data": (
         "tests/faults/test_compose_takeover.py::test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged"
     ),
+    "large directories": (
+        "tests/e2e/jobs/test_large_projects.py::test_large_directories_are_sent_once_and_follow_edits_and_rollbacks"
+    ),
     "standbys and failover": "tests/faults/test_volume_failovers.py",
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (
