@@ -39,7 +39,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.reasons import TaskReason
-from cube.model.storage.volumes import shared_by
+from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.task import Task, TaskPort
 from cube.network.core.forwarding import forwards, own_addresses
 from cube.network.core.values import (
@@ -325,14 +325,20 @@ class _JobPartBuilder:
         if self._job.spec.names_tasks(group):
             is_single = group.endpoint_mode is EndpointMode.AUTO
             own = own_addresses(kept, task_at, [b.address for b in backends], is_single=is_single)
-        volumes, shared = self._state.volumes.get(self._job.id), shared_by(group)
+        # A volume that the group no longer mounts still has a record.
+        volumes = self._state.volumes.get(self._job.id)
+        mounted = set(volumes_of(group)).difference(shared_by(group))
         has_data = volumes is not None and any(
-            one.group == service.group and one.name not in shared for one in volumes.values()
+            one.group == service.group and (one.target or one.name in mounted)
+            for one in volumes.values()
         )
         containers = {address: task for address, task in task_at.items() if task.number}
         serving = [endpoint.address for endpoint in service.endpoints]
         found = forwards(kept, containers, serving, has_data=has_data)
-        return msgspec.structs.replace(service, own_addresses=own, forwards=found)
+        spreads = not (has_data or self._job.spec.names_tasks(group))
+        return msgspec.structs.replace(
+            service, own_addresses=own, forwards=found, spreads_forwards=spreads
+        )
 
     def _hostnames(self, task: Task, group: GroupSpec, place: MeshNode) -> tuple[str, ...]:
         """Return what `hostname` and `hostname -f` print in the task's container."""

@@ -93,6 +93,25 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     return messages
 
 
+def scaling_warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+    """Warn about each group that gets more tasks while clients may know the address of its first."""
+    job = state.job_named(spec.name)
+    if job is None or len(spec.groups) < 2:
+        return []
+    grown = {
+        name
+        for name, group in spec.groups.items()
+        if (old := job.spec.groups.get(name)) and job.spec.names_tasks(old)
+        if (group.count > 1 or group.autoscale) and not spec.names_tasks(group)
+    }
+    tasks = state.tasks_of_job(job.id) if grown and state.kept_addresses else ()
+    return [
+        f"clients that look {name} up only once, as nginx does, may keep using only its first "
+        f"task; restart them with cube restart {spec.name}/CLIENT"
+        for name in sorted(grown & {task.group for task in tasks if task.live and task.number})
+    ]
+
+
 def engine_name(service: NamedPort) -> str:
     """Return the service's name on the container engine's networks.
 

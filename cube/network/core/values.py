@@ -124,6 +124,7 @@ class Service(msgspec.Struct, frozen=True):
     own_addresses: tuple[str, ...] = ()  # if set, tasks resolve the names to these, not `address`
     # (address, target) pairs for the kept addresses that lead elsewhere, or nowhere if target is ""
     forwards: tuple[tuple[str, str], ...] = ()
+    spreads_forwards: bool = False  # those addresses lead to all endpoints, as `address` does
 
 
 class PublishedPort(msgspec.Struct, frozen=True):

@@ -6,7 +6,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import Job, Node, in_mesh, port_key
-from cube.model.exposure import loopback_ports
+from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
@@ -262,8 +262,10 @@ class _GroupPlacer:
             return "id_taken"
         number = 0
         if has_address(draft, node, group):
-            owner = (job.name, placement.group, slot)
-            number = former_number(draft, node, owner, before, has_data=has_data)
+            # Once a service has a virtual address, its former ones stand for all of its tasks.
+            if has_data or job.spec.names_tasks(newest_group(job, placement.group)):
+                owner = (job.name, placement.group, slot)
+                number = former_number(draft, node, owner, before, has_data=has_data)
             number = number or task_number(draft, node, group, ordinal)
         if ports and not number and not is_loopback(node.facts.advertise):
             ports = _kept_private(ports, loopback_ports(group, draft.level))

@@ -19,6 +19,7 @@ from cube.network.adapters.linux.sets import filled
 from cube.network.adapters.linux.udp_flows import misdirected
 from cube.network.core.names import NameTable
 from cube.network.core.plan import Planner
+from cube.network.core.service_address import scaling_warnings
 from cube.statemachine import snapshot
 from tests.fakes.mesh_cluster import ON, MeshCluster, address, container, mesh_facts
 from tests.fakes.scheduler_cluster import Cluster
@@ -181,6 +182,26 @@ def test_address_leads_to_another_slot_only_if_the_slots_have_no_data(
     assert (shop.resolve(), shop.reached(cached)) == ([shop.vip("shop", "app")], cached)
     shop.end(task)
     assert shop.reached(cached) == ("" if mounts else other)
+
+
+@pytest.mark.parametrize("former_mounts", [(), DATA])
+def test_former_address_is_spread_over_all_replicas_once_its_task_is_replaced(
+    former_mounts: tuple[MountSpec, ...],
+) -> None:
+    shop = Shop(mounts=former_mounts)
+    task, cached = shop.start("n2")
+    scaled = job("shop", {"web": container(), "app": container(count=2)})
+    assert scaling_warnings(shop.cluster.state, shop.spec) == []
+    assert "look app up only once" in scaling_warnings(shop.cluster.state, scaled)[0]
+    shop.cluster.submit(scaled)
+    assert scaling_warnings(shop.cluster.state, scaled) == []
+    shop.end(task)
+    own = {shop.start("n2", slot)[1] for slot in (0, 1)}
+    sets = filled(shop.cluster.plan("n1"), HostNames("cube", 1), 7703, "10.0.0.1", {})
+    spread = [
+        one.split() for each in sets if each.name.startswith("forwards_") for one in each.elements
+    ]
+    assert {(one[0], one[-1]) for one in spread} == {(cached, one) for one in own}
 
 
 def test_group_scaled_down_to_one_resolves_to_the_remaining_task() -> None:

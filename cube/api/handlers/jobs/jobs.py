@@ -316,6 +316,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *standby_warnings.warnings(state, spec),
         *proxy_job.warnings(state, spec),
         *service_address.warnings(state, spec),
+        *service_address.scaling_warnings(state, spec),
         *images.warnings(state, spec),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
@@ -351,19 +352,19 @@ async def scale_job(call: Call) -> Reply[JobChanged]:
         raise Problem("invalid", f"count: must be between 0 and {COUNT_MAX}")
     if len(body.group) > NAME_CHARS_MAX:
         raise Problem("not_found", f"job {shown(name)} has no group {shown(body.group)}")
-    await call.find(lambda state: _check_scale(state.job_named(name), body))
+    found = await call.find(lambda state: _check_scale(state, name, body))
     command = commands.ScaleJob(name, {body.group: body.count}, expected)
-    return _changed(call, name, await call.propose(command, data))
+    return _changed(call, name, await call.propose(command, data), found)
 
 
-def _check_scale(job: Job | None, body: ScaleBody) -> None:
-    """Raise Problem if the group does not exist or the job would have too many tasks.
+def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, ...]:
+    """Return warnings. Raise Problem if the group is unknown or the job would have too many tasks.
 
     The error message lists all of the job's groups. The check is made here rather than in `apply`,
     which would store that long message.
     """
-    if job is None:
-        return
+    if (job := state.job_named(name)) is None:
+        return ()
     groups = job.spec.groups
     if body.group not in groups:
         known = ", ".join(sorted(groups))
@@ -376,6 +377,9 @@ def _check_scale(job: Job | None, body: ScaleBody) -> None:
         raise Problem(
             "invalid", f"count: {count} tasks in total; a job can have at most {COUNT_MAX}"
         )
+    scaled = {body.group: msgspec.structs.replace(groups[body.group], count=body.count)}
+    spec = msgspec.structs.replace(job.spec, groups=groups | scaled)
+    return tuple(service_address.scaling_warnings(state, spec))
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:

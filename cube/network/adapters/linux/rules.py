@@ -238,6 +238,8 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
     rules = "\n    ".join(lines)
     loopback = "ip daddr 127.0.0.0/8 dnat ip to ip daddr . meta l4proto . th dport"
     spread = [f". numgen random mod {n} map @at_loopback_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
+    kept = f"iifname {names.gateway} ip saddr . ip daddr != @direct dnat ip to ip daddr"
+    kept_spread = [f". numgen random mod {n} map @forwards_{n}" for n in (SLOTS_FEW, SLOTS_MANY)]
     gate = gateway(wanted.range, wanted.number)
     process = f"ip daddr {gate} meta l4proto . th dport @processes dnat ip to {processes_at}"
     processes = f"meta l4proto tcp {process}\n    iifname {names.inbound} {process}"
@@ -245,7 +247,7 @@ def _destination_nat(wanted: NodeNetwork, names: Names, processes_at: str) -> st
   chain prerouting {{ type nat hook prerouting priority dstnat - 5;
     ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} goto names
     {processes if processes_at != gate else ""}
-    iifname {names.gateway} ip saddr . ip daddr != @direct dnat ip to ip daddr map @forwards
+    {_each(kept, [*kept_spread, "map @forwards"], "")}
     ip saddr @outside_nodes {local} map @private_ports
     jump to_task
   }}

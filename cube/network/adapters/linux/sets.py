@@ -131,7 +131,7 @@ def _loopback(wanted: NodeNetwork) -> Iterator[NftSet]:
 
 
 def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
-    """Yield the map of forwarded addresses, and the set of clients that are exempt from it.
+    """Yield the maps of forwarded addresses, and the set of clients that are exempt from them.
 
     A group's own tasks must be able to reach a peer that is joining or leaving. The proxies follow
     the state themselves, and may send a request only to the version that they chose.
@@ -145,6 +145,13 @@ def _forwards(wanted: NodeNetwork) -> Iterator[NftSet]:
             keys = (service.job_id, service.group), *filter(is_ingress_network, service.networks)
             by_group |= dict.fromkeys(keys, service.forwards)
     yield NftSet("map", "forwards", "type ipv4_addr : ipv4_addr", targets)
+    spread = (
+        (address, service.endpoints)
+        for service in wanted.services
+        if service.spreads_forwards and service.endpoints
+        for address, _ in service.forwards
+    )
+    yield from _balanced("forwards", "ip daddr", "ip daddr", spread)
     direct = {
         f"{task.address} . {address}": None
         for task in (wanted.local_tasks if by_group else ())
