@@ -88,7 +88,8 @@ async def _check_failover_while_node_has_no_leader(browser: DashboardBrowser) ->
 
 async def _check_finished_task_logs_are_fetched_once(browser: DashboardBrowser) -> None:
     world = sample.calm()
-    task = world.report(_task(world, "shop.web.0"), TaskState.FAILED, exit_code=1)
+    local = world.state.tasks_of_node(world.state.node_names["off-1"])
+    task = world.report(min(local, key=lambda one: one.name), TaskState.FAILED, exit_code=1)
     async with node_for(browser, world) as api:
         tasks = api.local_tasks
         tasks.chunks = [LogChunk("stdout", b"out of cheese\n", START_MS)]
