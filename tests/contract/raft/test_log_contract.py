@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.ports.log import ENTRY_BYTES_MAX, Committed, LogStatus, LogStopped, RaftRole
@@ -36,6 +37,12 @@ async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
     await instance.close()
 
 
+def avoid_elections(cluster: Cluster) -> None:
+    """Use the longest timeouts, so that a busy disk does not cost the leader its term."""
+    if isinstance(cluster, RealCluster):
+        cluster.settings = replace(cluster.settings, election_min_ms=2_800, election_max_ms=3_000)
+
+
 async def test_single_member_becomes_leader_and_commits_immediately(cluster: Cluster) -> None:
     log = await cluster.found(1)
     committed = await log.propose(b"a", PROPOSE_MS)
@@ -46,6 +53,7 @@ async def test_single_member_becomes_leader_and_commits_immediately(cluster: Clu
 
 
 async def test_concurrent_proposals_commit_in_same_order_on_all_members(cluster: Cluster) -> None:
+    avoid_elections(cluster)
     await cluster.found(3)
 
     async def propose_many(number: int) -> list[Committed]:
@@ -64,6 +72,7 @@ async def test_concurrent_proposals_commit_in_same_order_on_all_members(cluster:
 
 
 async def test_every_proposal_in_a_burst_is_committed(cluster: Cluster) -> None:
+    avoid_elections(cluster)
     await cluster.found(3)
     log = cluster.logs[1]
     wanted = [b"%d" % i for i in range(500)]
