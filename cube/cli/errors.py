@@ -26,6 +26,7 @@ from cube.client.errors import (
 )
 from cube.client.transport import PORT_DEFAULT, parse_address
 from cube.model.paths import default_data_dir
+from cube.onefile.errors import BuildError
 
 _BY_STATUS = {
     400: USAGE,
@@ -93,6 +94,8 @@ def to_command_error(error: BaseException, *, has_address: bool = True) -> Comma
             return CommandError(
                 NO_CLUSTER, str(error), "this address is not a Cube agent of this release"
             )
+        case BuildError():
+            return CommandError(FAILED, error.what, error.why, error.hint)
         case _:
             return None
 

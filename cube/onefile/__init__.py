@@ -1,0 +1,1 @@
+"""Build Cube as a single executable for Linux hosts. See DESIGN.md."""

@@ -1,0 +1,11 @@
+"""The error that a build raises."""
+
+from __future__ import annotations
+
+
+class BuildError(Exception):
+    """The executable cannot be built. The command line shows the three parts as what, why and try."""
+
+    def __init__(self, what: str, why: str, hint: str) -> None:
+        super().__init__(what)
+        self.what, self.why, self.hint = what, why, hint
