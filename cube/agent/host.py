@@ -49,6 +49,7 @@ class NodeHost:
             id=me.node_id,
             name=self.name,
             advertise=base.advertise,
+            public=bind.public,
             http_address=me.http_address,
             raft_address=me.raft_address,
             gossip_address=me.gossip_address,

@@ -209,6 +209,7 @@ def node_view(
         id=node.id,
         name=node.name,
         http_address=node.facts.http_address,
+        public=node.facts.public_host,
         status=node.status.value,
         status_reason=restarting(until_ms, now_ms) if until_ms else reworded(node.display_reason),
         back_within=max(0, until_ms - now_ms) / 1000 if until_ms else None,

@@ -122,6 +122,7 @@ _FLAGS = {
     "label": ("node", "labels"),
     "bind": ("bind", "address"),
     "advertise": ("bind", "advertise"),
+    "public": ("bind", "public"),
     "http": ("bind", "http"),
     "raft": ("bind", "raft"),
     "gossip": ("bind", "gossip"),
@@ -330,7 +331,7 @@ def _bind(section: SectionReader, insecure: bool) -> BindSection:
         other = taken.setdefault(values[key], key)
         if other != key and section.ok(key, other):
             section.error(key, f"{values[key]} is the port of {other} too")
-    for key in ("address", "advertise"):
+    for key in ("address", "advertise", "public"):
         if values[key] and not _is_host(values[key]):
             section.error(
                 key, f"{shown(values[key])} is not an address", "write 10.0.0.1, without port"
@@ -353,6 +354,12 @@ def _bind(section: SectionReader, insecure: bool) -> BindSection:
             if insecure and section.ok(key) and not is_loopback(values[key]):
                 hint = "leave --insecure out, or bind to 127.0.0.1"
                 section.error(key, f"--insecure is for loopback only, not {values[key]}", hint)
+    if (public := values["public"]) and section.ok("public"):
+        if is_unspecified(public):
+            section.error("public", "must be an address that others can reach")
+        elif insecure and not is_loopback(public):
+            problem = f"--insecure is for loopback only, not {public}"
+            section.error("public", problem, "leave --insecure out")
     section.close({"host": "address", "port": "http", "port_first": "port_range"})
     return BindSection(**values)
 

@@ -76,6 +76,7 @@ class BindSection(msgspec.Struct, frozen=True, kw_only=True):
 
     address: str = LOOPBACK
     advertise: str = ""
+    public: str = ""
     http: int = HTTP_PORT
     raft: int = 7701
     gossip: int = 7702

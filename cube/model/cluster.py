@@ -85,7 +85,7 @@ class ClusterSettings(msgspec.Struct, frozen=True):
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that a node reports about itself, at startup and whenever they change.
 
-    `advertise` is the address at which the node and its tasks can be reached. Nodes with the same
+    `advertise` is the address at which other nodes reach the node and its tasks. Nodes with the same
     address share their host ports. Dynamic host ports come from `port_first..port_last`
     (inclusive).
     """
@@ -110,6 +110,18 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     # the node's Raft member name (see `member`); if empty, the Raft address is used
     raft_name: str = ""
     level: int = 1  # highest feature level that the node's release supports (model.levels)
+    local: str = ""  # the host's own address if it is behind NAT; read it through `local_host`
+    public: str = ""  # the value of --public; read it through `public_host`
+
+    @property
+    def local_host(self) -> str:
+        """Return the address at which programs on the node's host reach its ports."""
+        return self.local or self.advertise
+
+    @property
+    def public_host(self) -> str:
+        """Return the address at which users reach the node."""
+        return self.public or self.advertise
 
     @property
     def member(self) -> str:

@@ -72,6 +72,8 @@ SINCE: dict[str, int] = {
     "NextImage": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
+    "NodeFacts.local": 5,
+    "NodeFacts.public": 5,
     "NoteTokenUse": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 
 import docker
@@ -30,11 +31,11 @@ class HostsWithEngines(Hosts):
     scripts/test-engine for the first start.
     """
 
-    def __init__(self, count: int, *args: str) -> None:
+    def __init__(self, count: int, *args: str, nat: bool | Collection[int] = False) -> None:
         self._homes = Path(
             tempfile.mkdtemp(prefix="engines-")
         )  # tmp_path is too long for a socket path
-        super().__init__(count)
+        super().__init__(count, nat=nat)
         try:
             for number in range(1, count + 1):
                 self.start_engine(number, *args)

@@ -3,7 +3,7 @@
 A host is a network namespace with one interface. All hosts are attached to a bridge in a separate
 namespace, and the clients have a namespace of their own. The machine's own namespace is never
 changed. Partitions and packet loss are simulated by nftables rules that silently drop packets at
-the receiver.
+the receiver. A host behind NAT has a router, which is one more namespace.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import socket
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -71,18 +71,24 @@ class Loopback:
 
 
 class Hosts:
-    """A network of `count` simulated hosts. Call close() to remove them."""
+    """A network of `count` simulated hosts. Call close() to remove them.
+
+    `nat` puts all hosts, or those with the given numbers, behind 1:1 NAT. Such a host has only
+    local_address(), and its router has address(). The routers do no hairpin NAT, so a host cannot
+    reach its own public address.
+    """
 
     is_loopback = False
     _instances = 0
     _lock = threading.Lock()
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, *, nat: bool | Collection[int] = False) -> None:
         remove_stale_namespaces()
         with Hosts._lock:
             Hosts._instances += 1
             self._name = namespace_name(str(Hosts._instances))
         self.count = count
+        self._behind_nat = range(1, count + 1) if nat is True else nat or ()
         try:
             self._make()
         except BaseException:
@@ -96,30 +102,44 @@ class Hosts:
         _ip("-n", switch, "link", "set", "br0", "up")
         self._plug(self._namespace("clients"), CLIENTS, "clients")
         for number in range(1, self.count + 1):
-            self._plug(self._namespace(number), self.address(number), f"port{number}")
+            if number in self._behind_nat:
+                self._plug_behind_router(number)
+            else:
+                self._plug(self._namespace(number), self.address(number), f"port{number}")
             self._nft(number, _CHAIN)
 
     def _plug(self, namespace: str, address: str, port: str) -> None:
         switch = self._namespace("switch")
-        _ip("netns", "add", namespace)
-        _ip(
-            "link",
-            "add",
-            port,
-            "netns",
-            switch,
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            namespace,
-        )
+        _add_host(namespace, address, switch, port)
         _ip("-n", switch, "link", "set", port, "master", "br0", "up")
-        _ip("-n", namespace, "addr", "add", f"{address}/24", "dev", "eth0")
-        _ip("-n", namespace, "link", "set", "lo", "up")
-        _ip("-n", namespace, "link", "set", "eth0", "up")
+
+    def _plug_behind_router(self, number: int) -> None:
+        host, router = self._namespace(number), self._namespace(f"router{number}")
+        gateway = f"192.168.{number}.1"
+        self._plug(router, self.address(number), f"port{number}")
+        _add_host(host, self.local_address(number), router, "lan")
+        _ip("-n", router, "addr", "add", f"{gateway}/24", "dev", "lan")
+        _ip("-n", router, "link", "set", "lan", "up")
+        _ip("-n", host, "route", "add", "default", "via", gateway)
+        with inside(router):
+            Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        self.forward(number)
+
+    def forward(self, number: int, ports: Collection[str] | None = None) -> None:
+        """Make the host's router forward only `ports`, such as "7700/tcp", or all if it is None.
+
+        The router silently drops other new connections from outside.
+        """
+        pairs = (port.split("/") for port in ports or ())
+        matches = [""] if ports is None else [f"{kind} dport {port}" for port, kind in pairs]
+        dnat = f"dnat to {self.local_address(number)}"
+        rules = "".join(f"iifname eth0 {match} {dnat}; " for match in matches)
+        table = f"""table ip router; delete table ip router; table ip router {{
+            chain inbound {{ type nat hook prerouting priority dstnat; {rules} }}
+            chain outbound {{ type nat hook postrouting priority srcnat; oifname eth0 masquerade; }}
+            chain own {{ type filter hook input priority filter; policy drop; }}
+        }}"""
+        _run("nsenter", f"--net={_NAMESPACES / self._namespace(f'router{number}')}", "nft", table)
 
     def _namespace(self, which: int | str) -> str:
         return f"{self._name}-{which}"
@@ -134,6 +154,10 @@ class Hosts:
 
     def address(self, number: int) -> str:
         return f"10.99.0.{number}"
+
+    def local_address(self, number: int) -> str:
+        """Return the address of the host's own interface."""
+        return f"192.168.{number}.2" if number in self._behind_nat else self.address(number)
 
     def ports(self) -> tuple[int, int, int]:
         return 7700, 7701, 7702
@@ -239,6 +263,15 @@ def inside(namespace: str) -> Iterator[None]:
             os.close(other)
     finally:
         os.close(own)
+
+
+def _add_host(namespace: str, address: str, other: str, port: str) -> None:
+    """Create a namespace whose eth0 leads to the new interface `port` in the namespace `other`."""
+    _ip("netns", "add", namespace)
+    _ip("-n", other, "link", "add", port, "type", "veth", "peer", "eth0", "netns", namespace)
+    _ip("-n", namespace, "addr", "add", f"{address}/24", "dev", "eth0")
+    _ip("-n", namespace, "link", "set", "lo", "up")
+    _ip("-n", namespace, "link", "set", "eth0", "up")
 
 
 def _ip(*arguments: str) -> None:

@@ -18,7 +18,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _NODE_OPTIONS = (
     click.option("--name", metavar="N", help="This node's name (default: the host's)."),
     click.option("--bind", metavar="A", help="Address to listen on."),
-    click.option("--advertise", metavar="A", help="Address at which others reach this node."),
+    click.option("--advertise", metavar="A", help="Address at which other nodes reach this node."),
+    click.option("--public", metavar="A", help="Address at which users reach it, if different."),
     click.option("--http", type=int, metavar="P", help="Port of the API and dashboard (7700)."),
     click.option("--raft", type=int, metavar="P", help="Port of Raft (7701)."),
     click.option("--gossip", type=int, metavar="P", help="Port of gossip, UDP and TCP (7702)."),

@@ -27,6 +27,7 @@ _FLAGS = {
     "data_dir": "node.data_dir",
     "bind": "bind.address",
     "advertise": "bind.advertise",
+    "public": "bind.public",
     "http": "bind.http",
     "raft": "bind.raft",
     "gossip": "bind.gossip",

@@ -43,6 +43,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     name: str
     http_address: str
+    public: str = ""  # the address at which users reach the host, without a port
     status: str
     status_reason: str
     back_within: float | None = None  # in seconds; None unless a planned restart is in progress
