@@ -16,8 +16,11 @@ from cube.cli.exits import (
     print_error,
 )
 from cube.client.errors import (
+    NO_HTTPS,
     RAFT,
     SPEAKS_TLS,
+    SSH_MISSING,
+    SSH_NO_AGENT,
     UNKNOWN_CA,
     ApiProblem,
     BadAnswer,
@@ -139,11 +142,30 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
 def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     """Return the error for an unreachable agent, with a hint that fits the cause."""
     where = ", ".join(address for address, _ in error.causes)
+    if parse_address(error.causes[0][0]).ssh:
+        why = "\n".join(dict.fromkeys(cause for _, cause in error.causes))
+        hint = _ssh_hint(*error.causes[0])
+        return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:
         why += "\nwith an API token or a CA, nothing is sent unencrypted unless the address says http://"
     hint = _hint(error, has_address=has_address)
     return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
+
+
+def _ssh_hint(url: str, cause: str) -> str:
+    from cube.client.ssh import parse_destination
+
+    destination = parse_destination(url)
+    port = f" -p {destination.port}" if destination.port else ""
+    ssh = f"ssh{port} {destination.user}{'@' if destination.user else ''}{destination.host}"
+    other_port = f"cube login ssh://{destination}/PORT    if the agent has another --http port"
+    return {
+        SSH_MISSING: "install OpenSSH's client, such as the package openssh-client",
+        SSH_NO_AGENT: f"{ssh} systemctl status cube\n{other_port}",
+        NO_HTTPS: f"{other_port}; agents with --insecure cannot be reached through ssh",
+        UNKNOWN_CA: f"cube login {url}    keeps the address, the CA and a token",
+    }.get(cause, f"{ssh}    checks the connection, and asks about an unknown host key")
 
 
 def is_service_here() -> bool:

@@ -85,11 +85,12 @@ def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
 
 
 def _host_and_port(address: str) -> tuple[str, int]:
+    """Return what identifies an address. The host of an ssh:// address is its whole URL."""
     try:
         found = parse_address(address)
     except ValueError:  # the client reports invalid addresses later
         return "", 0
-    return found.host, found.port
+    return found.ssh or found.host, found.port
 
 
 def credentials(
@@ -117,7 +118,7 @@ def remember(contexts: Contexts, target: Target, client: Client) -> None:
     """
     if not client.has_answered:
         return
-    answered = client.address.host, client.address.port
+    answered = _host_and_port(str(client.address))
     if not target.origin:
         if answered != _host_and_port(target.addresses[0]):
             note(f"this machine's agent is not available; {join_address(*answered)} answered")
@@ -143,9 +144,12 @@ def learn(contexts: Contexts, context: Context, client: Client) -> None:
 def with_nodes(context: Context, client: Client) -> Context:
     """Return the context with the cluster's node addresses appended to the user-supplied ones.
 
-    May raise ClientError.
+    ssh:// addresses are kept. If the user logged in through one, nothing is added, because the
+    nodes' ports are probably closed to this machine. May raise ClientError.
     """
     typed = context.addresses[0]
+    if is_ssh(typed):
+        return context
     is_local = is_loopback(_host_and_port(typed)[0])
     nodes = sorted(client.nodes(), key=lambda node: (node.role == "learner", node.name))
     others = [
@@ -155,4 +159,9 @@ def with_nodes(context: Context, client: Client) -> Context:
         and _host_and_port(node.http_address) != _host_and_port(typed)
         and (is_local or not is_loopback(_host_and_port(node.http_address)[0]))
     ]
-    return msgspec.structs.replace(context, addresses=(typed, *others)[:ADDRESSES_MAX])
+    direct = (typed, *others)[:ADDRESSES_MAX]
+    return msgspec.structs.replace(context, addresses=(*direct, *filter(is_ssh, context.addresses)))
+
+
+def is_ssh(address: str) -> bool:
+    return address.strip().startswith("ssh://")

@@ -20,10 +20,13 @@ _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
 _WANTS_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 
 
-def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bool) -> str:
+def cause_of(
+    error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bool, is_direct: bool = True
+) -> str:
     """Return a sentence that explains why a request to the address failed.
 
-    `has_ca` is True if a cluster's CA was given or found.
+    `has_ca` is True if a cluster's CA was given or found. `is_direct` is False if the address is
+    one on the far side of ssh, which cannot be probed from here.
     """
     if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS:
         return NO_HTTPS
@@ -31,7 +34,7 @@ def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bo
         return RAFT
     # Probe the port only after these errors. A probe is unnecessary if the server sent a partial
     # response or was verified as a cluster node.
-    if isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
+    if is_direct and isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
         found = probe_port(host, port)
         if found == RAFT or (found and not is_tls):
             return found

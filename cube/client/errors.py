@@ -32,6 +32,19 @@ NO_HTTPS = "it speaks HTTP, not HTTPS"
 SPEAKS_TLS = "it speaks TLS, and was asked without"
 UNKNOWN_CA = "it speaks TLS, and its CA is not known here"
 RAFT = "that is the port of Raft, for nodes only"
+SSH_MISSING = "ssh is not installed"
+SSH_NO_AGENT = "ssh works, but no agent listens on the host"
+
+
+class SshFailed(OSError):
+    """Raised when ssh fails, with its own message.
+
+    `needs_answer` is True if ssh may succeed once it can ask about a host key or for a passphrase.
+    """
+
+    def __init__(self, message: str, *, needs_answer: bool = False) -> None:
+        super().__init__(message)
+        self.needs_answer = needs_answer
 
 
 class NoAgent(ClientError):

@@ -10,8 +10,7 @@ import msgspec
 
 from cube.client.causes import cause_of
 from cube.client.errors import NO_HTTPS, NoAgent
-from cube.client.happy_eyeballs import dial
-from cube.client.transport import Address
+from cube.client.transport import Address, dial_agents
 from cube.model.parsing.addresses import join_address
 from cube.tls import tls_handshake, unauthenticated_context
 
@@ -33,13 +32,16 @@ def introduce(address: Address) -> Introduction:
     host_port = join_address(address.host, address.port)
     if address.scheme == "http":
         return Introduction(f"http://{host_port}", "")
+    url = address.ssh or f"https://{host_port}"
     try:
-        return Introduction(f"https://{host_port}", _fetch_ca(address))
+        return Introduction(url, _fetch_ca(address))
     except (OSError, ValueError, http.client.HTTPException) as error:
-        cause = cause_of(error, address.host, address.port, is_tls=True, has_ca=True)
+        cause = cause_of(
+            error, address.host, address.port, is_tls=True, has_ca=True, is_direct=not address.ssh
+        )
         if cause == NO_HTTPS and not address.scheme:
             return Introduction(f"http://{host_port}", "")
-        raise NoAgent([(f"https://{host_port}", cause)]) from None
+        raise NoAgent([(url, cause)]) from None
 
 
 def fingerprint(ca_pem: str) -> str:
@@ -70,12 +72,14 @@ def format_fingerprint(digits: str) -> str:
 def _fetch_ca(address: Address) -> str:
     """Download an agent's CA certificate. May raise OSError, ValueError or HTTPException."""
     context = unauthenticated_context()
-    dialled = dial([(address.host, address.port)], TIMEOUT_S)
+    dialled = dial_agents([address], lambda: context, TIMEOUT_S)
     if dialled.connection is None:
         raise dialled.failures[0]
     connection = http.client.HTTPSConnection(address.host, address.port, context=context)
     try:
-        connection.sock = tls_handshake(context, dialled.connection, address.host)
+        connection.sock = dialled.connection
+        if not address.ssh:
+            connection.sock = tls_handshake(context, dialled.connection, address.host)
         connection.request("GET", CA_PATH)
         answer = connection.getresponse()
         text = answer.read(CA_BYTES_MAX).decode("ascii")

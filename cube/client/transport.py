@@ -12,15 +12,15 @@ import os
 import socket
 import ssl
 import urllib.parse
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from cube.client import clustertime
 from cube.client.causes import cause_of
 from cube.client.credentials import Credentials
-from cube.client.errors import ApiProblem, BadAnswer, NoAgent
-from cube.client.happy_eyeballs import dial
+from cube.client.errors import ApiProblem, BadAnswer, NoAgent, SshFailed
+from cube.client.happy_eyeballs import DialResult, dial
 from cube.client.retries import ReadRetries
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import whole_number
@@ -79,23 +79,35 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Address(msgspec.Struct, frozen=True):
-    """An agent's address. `scheme` is empty if the user did not specify one."""
+    """An agent's address. `scheme` is empty if the user did not specify one.
+
+    `ssh` is the ssh:// URL of an agent behind ssh. `host` and `port` are then as its host sees them.
+    """
 
     scheme: str
     host: str
     port: int
+    ssh: str = ""
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{join_address(self.host, self.port)}"
+        return self.ssh or f"{self.scheme}://{join_address(self.host, self.port)}"
 
 
 def parse_address(text: str) -> Address:
-    """Parse `http://host:port`, `https://host:port`, `host:port` or `host`, or raise ValueError."""
+    """Parse `http://host:port`, `https://host:port`, `host:port`, `host` or `ssh://user@host`.
+
+    Raise ValueError if the text is none of these.
+    """
     scheme, separator, rest = text.strip().partition("://")
+    if separator and scheme == "ssh":
+        from cube.client.ssh import parse_destination  # other commands need not load it
+
+        destination = parse_destination(text)
+        return Address("https", *destination.api, destination.url)
     if not separator:
         scheme, rest = "", text.strip()
     if scheme not in ("", "http", "https"):
-        raise ValueError(f"{text!r}: only http:// and https:// are known")
+        raise ValueError(f"{text!r}: only http://, https:// and ssh:// are known")
     parts = urllib.parse.urlsplit(f"http://{rest}")
     if not parts.hostname or parts.path.strip("/") or parts.query or parts.username is not None:
         raise ValueError(f"{text!r} is not an address; write http://127.0.0.1:{PORT_DEFAULT}")
@@ -194,15 +206,19 @@ class Transport:
         """Return the address to try first, preferring the one that responded most recently."""
         return self._addresses[0]
 
+    def _current_tls(self) -> ssl.SSLContext:
+        stamp = _stamp(self._credentials.ca_file)
+        if stamp != self._ca_stamp:  # The cluster's CA may be rotated while a command runs.
+            self._ca_stamp = stamp
+            with contextlib.suppress(ValueError):
+                self._tls = _context(self._credentials)
+        assert self._tls is not None
+        return self._tls
+
     def _connect(self, address: Address) -> http.client.HTTPConnection:
         if address.scheme == "https":
-            stamp = _stamp(self._credentials.ca_file)
-            if stamp != self._ca_stamp:  # The cluster's CA may be rotated while a command runs.
-                self._ca_stamp = stamp
-                with contextlib.suppress(ValueError):
-                    self._tls = _context(self._credentials)
             return http.client.HTTPSConnection(
-                address.host, address.port, timeout=self._timeout_s, context=self._tls
+                address.host, address.port, timeout=self._timeout_s, context=self._current_tls()
             )
         return http.client.HTTPConnection(address.host, address.port, timeout=self._timeout_s)
 
@@ -226,7 +242,7 @@ class Transport:
             if pooled is not None:
                 yield remaining.pop(0), pooled
                 continue
-            dialled = dial([(address.host, address.port) for address in remaining], self._timeout_s)
+            dialled = dial_agents(remaining, self._current_tls, self._timeout_s)
             errors, rest = dialled.failures, []
             for number, address in enumerate(remaining):
                 if number in errors:
@@ -246,20 +262,34 @@ class Transport:
             return reached
         connection = self._connect(address)
         connection.sock = reached
-        if address.scheme == "https":
-            assert self._tls is not None
-            connection.sock = tls_handshake(self._tls, reached, address.host)
+        if address.scheme == "https" and not address.ssh:
+            connection.sock = tls_handshake(self._current_tls(), reached, address.host)
         return connection
+
+    def open_socket(self) -> socket.socket:
+        """Return a new connection to the first agent that accepts one, or raise NoAgent."""
+        failures: list[tuple[Address, Exception]] = []
+        for address, reached in self._reach(is_new=True):
+            try:
+                connection: socket.socket = self._connection_for(address, reached).sock
+            except OSError as error:
+                failures.append((address, error))
+            else:
+                self._prefer(address)
+                return connection
+        raise self._no_agent(failures)
 
     def _no_agent(self, failures: list[tuple[Address, Exception]]) -> NoAgent:
         """Return a NoAgent error that lists the most recent failure for each address."""
         has_ca = self._credentials.ca_file is not None
-        return NoAgent(
-            [
-                (str(at), cause_of(e, at.host, at.port, is_tls=at.scheme == "https", has_ca=has_ca))
-                for at, e in dict(failures).items()
-            ]
-        )
+        causes = []
+        for at, error in dict(failures).items():
+            is_tls, is_direct = at.scheme == "https", not at.ssh
+            cause = cause_of(
+                error, at.host, at.port, is_tls=is_tls, has_ca=has_ca, is_direct=is_direct
+            )
+            causes.append((str(at), cause))
+        return NoAgent(causes)
 
     def _try(self, address: Address, reached: _Reached, request: Request) -> Answer:
         """Send a request to one address and read the whole response.
@@ -398,6 +428,21 @@ class Transport:
         return result
 
 
+def dial_agents(
+    addresses: Sequence[Address], tls: Callable[[], ssl.SSLContext], timeout_s: float
+) -> DialResult:
+    """Connect to the first address that accepts. Through ssh, this includes the TLS handshake."""
+    if not any(address.ssh for address in addresses):
+        return dial([(address.host, address.port) for address in addresses], timeout_s)
+    from cube.client.ssh import parse_destination
+    from cube.client.ssh_dialling import Route, dial_any
+
+    routes: list[Route] = [
+        parse_destination(at.ssh) if at.ssh else (at.host, at.port) for at in addresses
+    ]
+    return dial_any(routes, tls(), timeout_s)
+
+
 def _with_scheme(address: Address, credentials: Credentials) -> Address:
     """Return the address, adding a default scheme if it has none.
 
@@ -475,4 +520,6 @@ def _context(credentials: Credentials) -> ssl.SSLContext:
 
 def _is_transient(error: Exception) -> bool:
     """Return True if the error is transient, meaning that a retry on the same agent may succeed."""
-    return is_cut_off(error) or not isinstance(error, ssl.SSLError | ConnectionRefusedError)
+    return is_cut_off(error) or not isinstance(
+        error, ssl.SSLError | ConnectionRefusedError | SshFailed
+    )

@@ -8,23 +8,23 @@ import sys
 import click
 
 from cube.cli.commands.context import warn_about_overriding_variables
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import yes_option
 from cube.cli.context import Settings, command
-from cube.cli.exits import CONFLICT, FAILED, FORBIDDEN, USAGE, CommandError, clean
+from cube.cli.exits import FAILED, FORBIDDEN, USAGE, CommandError
+from cube.cli.new_context import check_context_name, save_context
 from cube.cli.output import note
+from cube.cli.ssh_login import log_in_over_ssh
+from cube.cli.target import is_ssh
 from cube.cli.tokenfile import read_token, validate_token
-from cube.client.client import Client
-from cube.client.clustertime import now_ms
-from cube.client.contexts import NAME, Context, Contexts
-from cube.client.credentials import Credentials
-from cube.client.errors import ApiProblem, ClientError
+from cube.client.contexts import Context, Contexts
 from cube.client.introduction import fingerprint, format_fingerprint, introduce, read_fingerprint
+from cube.client.ssh import parse_destination
 from cube.client.transport import parse_address
 from cube.model.units import plural
 
 
 @command("login")
-@click.argument("host", metavar="HOST[:PORT]")
+@click.argument("host", metavar="HOST[:PORT]|ssh://USER@HOST")
 @click.option(
     "--fingerprint",
     "expected",
@@ -39,11 +39,54 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     discovered automatically. The token is read from --token, --token-file, CUBE_TOKEN or standard
     input, or else you are prompted for it. The context is named after the cluster unless --context
     is given.
+
+    With ssh://USER@HOST, all commands go through ssh, so the API's port can stay closed. Root, or a
+    user with sudo, needs no token. Log in through more hosts to use them when one is down.
     """
+    check_context_name(settings.context)
+    log_in = _log_in_through_ssh if is_ssh(host) else _log_in_directly
+    context = log_in(settings, host, expected, yes=yes)
+    others = len(context.addresses) - 1
+    known = f"; knows {plural(others, 'more node')}" if others else ""
+    note(f"logged in to {context.name}{known}")
+    if context.addresses[0].startswith("http://"):
+        note("it speaks plain HTTP: whoever is in between can read and change everything")
+    warn_about_overriding_variables()
+    note("next: cube status")
+
+
+def _log_in_through_ssh(
+    settings: Settings, url: str, expected: str | None, *, yes: bool
+) -> Context:
+    try:
+        destination = parse_destination(url)
+    except ValueError as error:
+        raise CommandError(USAGE, str(error), hint="cube login ssh://root@10.0.0.1") from None
+
+    def check_ca(ca_pem: str, is_from_agent: bool) -> None:
+        # Any account of the host can listen on a free port, so ssh alone does not vouch for a CA.
+        if expected is not None or not is_from_agent:
+            _check_ca(destination.url, ca_pem, expected)
+
+    given = settings.token or os.environ.get("CUBE_TOKEN")
+    return log_in_over_ssh(
+        [destination],
+        settings.context,
+        yes=yes,
+        token=validate_token(given) if given else "",
+        ask_token=lambda: validate_token(read_token("-", "API token")),
+        check_ca=check_ca,
+    )
+
+
+def _log_in_directly(settings: Settings, host: str, expected: str | None, *, yes: bool) -> Context:
     try:
         introduction = introduce(parse_address(host))
     except ValueError as error:
-        raise CommandError(USAGE, str(error), hint="cube login 10.0.0.1") from None
+        hint = (
+            f"cube login ssh://{host}" if "@" in host and ":" not in host else "cube login 10.0.0.1"
+        )
+        raise CommandError(USAGE, str(error), hint=hint) from None
     token = ""
     if introduction.ca_pem:
         _check_ca(introduction.address, introduction.ca_pem, expected)
@@ -64,21 +107,8 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
             "nothing was sent to it",
             f"cube login {introduction.address}    to send it unencrypted",
         )
-    contexts = Contexts(os.environ)
-    try:
-        context = _save_context(
-            contexts, introduction.address, introduction.ca_pem, token, settings.context, yes=yes
-        )
-    except OSError as error:
-        where = error.filename or contexts.directory
-        raise CommandError(FAILED, f"cannot write {where}: {error.strerror}") from None
-    others = len(context.addresses) - 1
-    known = f"; knows {plural(others, 'more node')}" if others else ""
-    note(f"logged in to {context.name}{known}")
-    if not introduction.ca_pem:
-        note("it speaks plain HTTP: whoever is in between can read and change everything")
-    warn_about_overriding_variables()
-    note("next: cube status")
+    addresses, ca_pem = [introduction.address], introduction.ca_pem
+    return save_context(Contexts(os.environ), addresses, ca_pem, token, settings.context, yes=yes)
 
 
 def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
@@ -106,80 +136,3 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
         )
     if not click.confirm("Is this your cluster?", err=True):
         raise CommandError(FAILED, "nothing was kept, and nothing was sent to it")
-
-
-def _save_context(
-    contexts: Contexts, address: str, ca_pem: str, token: str, name: str | None, *, yes: bool
-) -> Context:
-    """Check the token with the cluster, then save the context and make it current.
-
-    May raise OSError, CommandError or ClientError.
-    """
-    import tempfile
-
-    from cube.cli.target import with_nodes
-
-    with tempfile.NamedTemporaryFile("w", suffix=".crt") as ca:
-        ca.write(ca_pem)
-        ca.flush()
-        credentials = Credentials(token=token or None, ca_file=ca.name if ca_pem else None)
-        with Client([address], credentials) as client:
-            try:
-                status = client.status()
-            except ApiProblem as problem:
-                if problem.code != "unauthenticated":
-                    raise
-                raise CommandError(
-                    FORBIDDEN,
-                    "unknown API token for this cluster",
-                    problem.detail,
-                    "cube token create    on a node of the cluster makes one",
-                ) from None
-            chosen = _choose_context_name(
-                contexts, status.cluster_name, status.cluster_id, address, name
-            )
-            context = Context(
-                name=chosen,
-                addresses=(address,),
-                cluster_id=status.cluster_id,
-                cluster_name=status.cluster_name,
-                learned_at_ms=now_ms(),
-            )
-            try:
-                context = with_nodes(context, client)
-            except ClientError as error:
-                note(f"the cluster's other nodes are not known yet: {clean(str(error))}")
-    known = contexts.get(chosen)
-    if known is not None and known.cluster_id != context.cluster_id:
-        loss = (
-            f"it belongs to another cluster, at {known.addresses[0]}, whose token would be deleted"
-        )
-        hint = "another name for --context, or the same command with --yes"
-        confirm(f"replace context {chosen}", [loss], yes=yes, hint=hint)
-    contexts.save(context, ca_pem, token)
-    contexts.use(chosen)
-    return context
-
-
-def _choose_context_name(
-    contexts: Contexts, cluster_name: str, cluster_id: str, address: str, name: str | None
-) -> str:
-    """Choose a name for the context.
-
-    Use `name` if it is given, and otherwise the cluster's name. If that name is already taken by
-    the context of a different cluster, use the host name instead.
-    """
-    if name is not None:
-        if not NAME.fullmatch(name):
-            raise CommandError(USAGE, f"invalid name of a context: {name}")
-        return name
-    host = parse_address(address).host.replace(":", "-").strip("-")
-    for candidate in (cluster_name, host):
-        known = contexts.get(candidate)
-        if NAME.fullmatch(candidate) and (known is None or known.cluster_id == cluster_id):
-            return candidate
-    raise CommandError(
-        CONFLICT,
-        f"{cluster_name} and {host} are contexts of other clusters already",
-        hint=f"cube login {address} --context NAME",
-    )

@@ -1,0 +1,176 @@
+"""Open a TLS connection to an agent through ssh, using the first host that responds.
+
+ssh gives no sign that it has connected, so an attempt lasts until the TLS handshake is done. Attempts
+overlap, as in `happy_eyeballs`, and therefore never ask the user anything. Only if all of them fail
+does ssh get the terminal, for one host at a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import socket
+import ssl
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Sequence
+
+from cube.client import ssh
+from cube.client.errors import SSH_NO_AGENT, SshFailed
+from cube.client.happy_eyeballs import DialResult, HostPort, dial
+from cube.model.parsing.addresses import join_address
+from cube.tls import is_cut_off, tls_handshake
+
+HEAD_START_S = 1.5  # most new ssh connections take less
+EXIT_TIMEOUT_S = 2.0  # time for ssh to exit after it has closed the connection
+BUFFER_BYTES = 256 << 10  # the default for a socket pair is 8 KiB on macOS
+EXIT_REFUSED = 97
+# A substitute for `ssh -W` where sshd does not forward ports. It ends when either side closes.
+_RELAY = (
+    "bash -c 'exec 3<>/dev/tcp/{host}/{port} || exit {refused}; "
+    "{{ cat >&3 && kill $$; }} <&0 2>/dev/null & exec cat <&3'"
+)
+_terminal = threading.Lock()
+
+# An agent behind ssh, or one that is reached directly.
+Route = ssh.Destination | HostPort
+
+
+class _SshEnded(Exception):
+    """Raised when ssh ends before the TLS handshake is done."""
+
+    def __init__(self, code: int, message: str) -> None:
+        self.code, self.message = code, message
+
+
+def dial_any(routes: Sequence[Route], tls: ssl.SSLContext, timeout_s: float) -> DialResult:
+    """Connect to the first agent that responds. A connection through ssh is already encrypted."""
+
+    def reach(number: int) -> socket.socket:
+        route = routes[number]
+        if isinstance(route, ssh.Destination):
+            return _open(route, tls, timeout_s)
+        dialled = dial([route], timeout_s)
+        if dialled.connection is None:
+            raise dialled.failures[0]
+        return dialled.connection
+
+    result = _race(len(routes), reach)
+    if result.winner is not None or not ssh.can_ask():
+        return result
+    failures = result.failures
+    for number, route in enumerate(routes):
+        error = failures[number]
+        if isinstance(route, ssh.Destination) and getattr(error, "needs_answer", False):
+            try:
+                with _terminal:
+                    ssh.connect_asking(route)
+                connection = reach(number)
+            except OSError as again:
+                failures[number] = again
+            else:
+                del failures[number]
+                return DialResult(number, connection, failures)
+    return result
+
+
+def _race(count: int, reach: Callable[[int], socket.socket]) -> DialResult:
+    """Call `reach` for one number after another, each with a head start, until a call succeeds."""
+    results: queue.SimpleQueue[tuple[int, socket.socket | Exception]] = queue.SimpleQueue()
+    first_place = threading.Lock()
+
+    def attempt(number: int) -> None:
+        try:
+            connection = reach(number)
+        except Exception as error:  # noqa: BLE001 - passed to the waiting thread
+            results.put((number, error))
+        else:
+            if first_place.acquire(blocking=False):
+                results.put((number, connection))
+            else:
+                connection.close()
+
+    failures: dict[int, OSError] = {}
+    started = 0
+    while len(failures) < count:
+        if started < count:
+            threading.Thread(target=attempt, args=(started,), daemon=True).start()
+            started += 1
+        try:
+            number, result = results.get(timeout=HEAD_START_S if started < count else None)
+        except queue.Empty:
+            continue
+        if isinstance(result, socket.socket):
+            return DialResult(number, result, failures)
+        if not isinstance(result, OSError):
+            raise result
+        failures[number] = result
+    return DialResult(None, None, failures)
+
+
+def _open(destination: ssh.Destination, tls: ssl.SSLContext, timeout_s: float) -> ssl.SSLSocket:
+    """Connect to the host's agent. May raise SshFailed, or SSLError if TLS fails."""
+    host, port = destination.api
+    forward = ("-W", join_address(host, port))
+    try:
+        try:
+            return _through(destination, forward, (), tls, timeout_s)
+        except _SshEnded as ended:
+            if ended.code == ssh.EXIT_SSH:
+                raise
+        # The shared connection has died under this attempt, so the next one opens another.
+        return _through(destination, forward, (), tls, timeout_s)
+    except _SshEnded as ended:
+        if not ssh.is_connected(destination):
+            raise ssh.failure_of(destination, ended.message) from None
+    # ssh does not say whether sshd forbids forwarding or nothing listens. The relay finds out.
+    relay = _RELAY.format(host=host, port=port, refused=EXIT_REFUSED)
+    try:
+        return _through(destination, (), (relay,), tls, timeout_s)
+    except _SshEnded as ended:
+        if ended.code == EXIT_REFUSED:
+            raise SshFailed(SSH_NO_AGENT) from None
+        raise SshFailed(_not_forwarded(forward[1], ended.message)) from None
+    except ssl.SSLCertVerificationError:
+        raise
+    except ssl.SSLError:  # the account's shell has printed something
+        raise SshFailed(_not_forwarded(forward[1], "")) from None
+
+
+def _not_forwarded(api: str, message: str) -> str:
+    return (
+        f"sshd does not connect to {api}: either no agent listens there, or AllowTcpForwarding or "
+        f"PermitOpen forbids it\n{message}"
+    ).strip()
+
+
+def _through(
+    destination: ssh.Destination,
+    options: Sequence[str],
+    command: Sequence[str],
+    tls: ssl.SSLContext,
+    timeout_s: float,
+) -> ssl.SSLSocket:
+    """Start ssh, and shake hands over its input and output. ssh ends when the result is closed."""
+    ours, theirs = socket.socketpair()
+    with ours, tempfile.TemporaryFile() as stderr:  # the handshake detaches `ours`
+        with theirs:
+            for end in (ours, theirs):
+                end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+            streams = (theirs.fileno(), theirs.fileno(), stderr)
+            process = ssh.start(destination, options, command, streams)
+        ours.settimeout(timeout_s)
+        try:
+            connection = tls_handshake(tls, ours, destination.api[0])
+        except OSError as error:
+            if isinstance(error, ConnectionError) or is_cut_off(error):
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    raise _SshEnded(process.wait(EXIT_TIMEOUT_S), ssh.last_words(stderr)) from None
+            process.kill()
+            process.wait()
+            if isinstance(error, TimeoutError):
+                raise SshFailed(f"timed out\n{ssh.last_words(stderr)}".strip()) from None
+            raise
+    threading.Thread(target=process.wait, daemon=True).start()
+    return connection
