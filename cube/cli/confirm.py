@@ -33,3 +33,10 @@ def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: s
         note(line)
     if not click.confirm(f"{action[0].upper()}{action[1:]}?", err=True):
         raise CommandError(FAILED, "nothing was changed")
+
+
+def announce_and_confirm(action: str, consequences: Sequence[str], *, yes: bool) -> None:
+    """Ask as `confirm` does, but show the consequences even if --yes was passed."""
+    for line in consequences if yes else ():
+        note(clean(line))
+    confirm(action, consequences, yes=yes)

@@ -32,6 +32,24 @@ EXAMPLES: dict[str, str] = {
         cube agent uninstall  # tasks keep running
         cube agent uninstall --stop-tasks
         """,
+    "host": """
+        cube host add root@203.0.113.1 root@203.0.113.2 ubuntu@203.0.113.3
+        cube host upgrade
+        """,
+    "host add": """
+        cube host add root@203.0.113.1 root@203.0.113.2 ubuntu@203.0.113.3
+        cube host add root@203.0.113.4  # one more, later
+        cube host add --context lab root@lab1 root@lab2  # another cluster
+        cube host add --network 10.0.0.0/24 root@203.0.113.1 root@203.0.113.2
+        """,
+    "host upgrade": """
+        cube host upgrade  # all nodes, to this release
+        cube host upgrade n1 --program dist/cube
+        """,
+    "host reboot": """
+        cube host reboot  # all hosts, one at a time
+        cube host reboot n2
+        """,
     "dev": """
         cube dev --run hello  # three nodes and a first job
         cube dev --nodes 1 --run compose.yaml

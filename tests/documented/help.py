@@ -17,6 +17,7 @@ from tests.documented.pages import Block, Page
 # still checked with the CLI parser.
 NOT_RUN = {
     "cube agent": "changes a host",
+    "cube host": "needs other hosts",
     "cube dev": "starts a cluster of its own",
     "cube cluster recover": "needs a cluster without a quorum",
     "cube cluster restore": "starts a cluster of its own",

@@ -94,6 +94,8 @@ DOES_NOT_ASK = {
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
+    "it asks, but needs hosts to get that far; the tests with sshd check that": """
+        host add, host reboot, host upgrade""",
     "it only ends a warning, and deletes nothing": "volume ack",
     "it only relays the connections of other programs": "port-forward",
     "the user names the program that it runs": "exec, task run",

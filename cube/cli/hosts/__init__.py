@@ -1,0 +1,1 @@
+"""Set up, upgrade and reboot hosts over SSH, for `cube host`."""

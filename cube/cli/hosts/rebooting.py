@@ -1,0 +1,166 @@
+"""Drain, reboot and undrain each node, for `cube host reboot`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from cube.cli.commands.jobs.plan_lose import print_verdict
+from cube.cli.commands.nodes.drain import DEADLINE_GRACE_S, DrainWatch, displaced
+from cube.cli.commands.nodes.drain_volumes import DrainVolumes
+from cube.cli.confirm import announce_and_confirm
+from cube.cli.context import Settings
+from cube.cli.exits import TIMED_OUT, CommandError
+from cube.cli.hosts import health, remote, rolling
+from cube.cli.hosts.rolling import Step
+from cube.cli.hosts.survey import Host, survey
+from cube.cli.job_state import ENDED, is_everywhere, serves, spec_of
+from cube.cli.output import note
+from cube.cli.waiting.watching import display, retry_during_outages
+from cube.client.client import Client
+from cube.client.ssh import EXIT_SSH
+from cube.model.network.ingress import INGRESS_JOB
+from cube.model.units import format_duration, listed, plural
+from cube.model.views.dry_runs import NodePlanView
+from cube.model.views.jobs import JobView
+from cube.model.views.tasks import TaskView
+
+DEADLINE_S = 300  # of each drain
+BOOT_TIMEOUT_S = 900.0
+SURVEY_TIMEOUT_S = 60.0
+POLL_S = 2.0
+NAMED_MAX = 10
+SPARE_VOTERS_MIN = 3  # with fewer voters, none can be spared
+
+
+def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
+    """Reboot the hosts one at a time. Raise CommandError at the first failure."""
+    steps, client = rolling.find_steps(settings, names), settings.client
+    jobs, tasks = {job.name: job for job in client.jobs()}, client.tasks(one_offs=True)
+    voters = [voter.id for voter in client.status().voters]
+    lines = []
+    for node, host in steps:
+        plan = client.plan_node(node.id, "drain", f"{DEADLINE_S}s")
+        effects = list(interruptions(plan, jobs, tasks))
+        if node.id in voters and len(voters) < SPARE_VOTERS_MIN:
+            effects.append("the cluster has no quorum until the host is back")
+        lines.append(f"  {node.name} ({host}){':' if effects else ': no job is interrupted'}")
+        lines += [f"    {effect}" for effect in effects]
+    if len(steps) > 1:
+        lines.append("a task that moves to a later host is interrupted again there")
+    lines.append("clients of a host's own address get no answer while it reboots")
+    action = f"reboot {plural(len(steps), 'host')}{settings.at_cluster}, one at a time"
+    announce_and_confirm(action, lines, yes=yes)
+    retry_during_outages(settings, client)
+    rolling.one_by_one(settings, steps, lambda step: _cycle(settings, step), "cube host reboot")
+    note(f"rebooted {plural(len(steps), 'host')}")
+    print_verdict(client)
+    note("next: cube rebalance    tasks do not move back by themselves")
+
+
+def interruptions(
+    plan: NodePlanView, jobs: Mapping[str, JobView], tasks: Sequence[TaskView]
+) -> Iterator[str]:
+    """Yield a line for each way in which a drain and a reboot interrupt the node's tasks.
+
+    A task without a volume is left out if another task of its group keeps serving.
+    """
+    live = [task for task in tasks if task.state not in ENDED]
+    elsewhere = {(one.job, one.group) for one in live if one.node_name != plan.node and serves(one)}
+    moves = {name: bool(one.target) for one in plan.volumes for name in one.tasks}
+    placeless = displaced(plan)
+    fates: dict[str, list[str]] = {}
+    for task in live:
+        job = jobs.get(task.job)
+        if task.node_name != plan.node or task.job == INGRESS_JOB:
+            continue
+        if job is None or _ends_by_itself(task, job):
+            fate = f"stopped unless finished within {format_duration(DEADLINE_S * 1000)}"
+        elif moves.get(task.name):
+            fate = "down while its volumes move"
+        elif task.name not in moves and (task.job, task.group) in elsewhere:
+            continue
+        elif task.name in moves or task.name in placeless or is_everywhere(job, task.group):
+            fate = "down until the host is back"
+        elif spec_of(job, task.group).get("update", {}).get("order") != "start-first":
+            fate = "down while it restarts on another host"
+        else:
+            continue
+        fates.setdefault(fate, []).append(task.name)
+    for fate, names in fates.items():
+        yield f"{fate}: {listed(sorted(set(names)), NAMED_MAX)}"
+
+
+def _ends_by_itself(task: TaskView, job: JobView | None) -> bool:
+    return task.one_off or job is None or job.type not in ("service", "system")
+
+
+def _cycle(settings: Settings, step: Step) -> None:
+    client, node = settings.client, step.node
+    was_draining = client.node(node.id).draining  # then it is the user's to undrain
+    try:
+        _drain(settings, step)
+        note(f"{node.name}: rebooting")
+        _restart(step.host, settings.timeout_s or BOOT_TIMEOUT_S)
+        health.wait(client, lambda now: _absence(now, node.id), settings.timeout_s)
+    except BaseException:
+        if not was_draining:
+            note(f"{node.name} may still be draining; cube node undrain {node.name} ends that")
+        raise
+    if not was_draining:
+        client.end_drain(node.id)
+
+
+def _absence(now: health.Health, node_id: str) -> Iterator[str]:
+    if not now.raft.quorum:
+        yield "the cluster has no quorum"
+    yield from (
+        f"{n.name} is {n.status}" for n in now.nodes if n.id == node_id and n.status != "ready"
+    )
+
+
+def _drain(settings: Settings, step: Step) -> None:
+    """Move the node's tasks away, and let those that end by themselves do so."""
+    client, node, deadline = settings.client, step.node, f"{DEADLINE_S}s"
+    plan = client.plan_node(node.id, "drain", deadline)
+    volumes = DrainVolumes(client, plan, has_hard_limit=settings.timeout_s is not None)
+    note(f"{node.name}: draining")
+    client.drain(node.id, deadline)
+    limit_s = settings.timeout_s or DEADLINE_S + DEADLINE_GRACE_S
+    # If nothing can move, waiting for the deadline would only prolong the outage.
+    if volumes.waiting or any(move.node for job in plan.jobs for move in job.moves):
+        watch = DrainWatch(client, node.id, node.name, limit_s, display(settings), volumes)
+        watch.until_empty(displaced(plan))
+    give_up_at, shown = time.monotonic() + limit_s, list[str]()
+    while (names := _finishing(client, node.id)) and time.monotonic() < give_up_at:
+        if names != shown:
+            shown = names
+            note(f"  waiting for {listed(names, NAMED_MAX)} to finish")
+        time.sleep(POLL_S)
+
+
+def _finishing(client: Client, node_id: str) -> list[str]:
+    jobs = {job.name: job for job in client.jobs()}
+    live = (task for task in client.tasks(node=node_id) if task.state not in ENDED)
+    return sorted(task.name for task in live if _ends_by_itself(task, jobs.get(task.job)))
+
+
+def _restart(host: Host, timeout_s: float) -> None:
+    """Reboot the host, and wait until it has booted again and its agent is running."""
+    boot = survey(host.destination).boot
+    result = remote.attempt(host.destination, "systemctl reboot")
+    if result.code not in (0, EXIT_SSH):  # the connection may close first
+        raise remote.failure(host.destination, "reboot", result)
+    give_up_at, why = time.monotonic() + timeout_s, ""
+    while time.monotonic() < give_up_at:
+        time.sleep(POLL_S)
+        try:
+            now = survey(host.destination, SURVEY_TIMEOUT_S)
+        except CommandError as error:
+            why = error.why or error.what
+            continue
+        if now.boot != boot and now.service == "active":
+            return
+        why = "it has not shut down" if now.boot == boot else f"its agent is {now.service}"
+    what = f"{host} is not back after {format_duration(round(timeout_s * 1000))}"
+    raise CommandError(TIMED_OUT, what, why, "look at its console at your provider")

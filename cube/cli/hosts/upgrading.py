@@ -1,0 +1,108 @@
+"""Replace the executable of each node and restart its agent, for `cube host upgrade`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from cube.cli.confirm import announce_and_confirm
+from cube.cli.context import Settings
+from cube.cli.exits import FAILED, TIMED_OUT, USAGE, CommandError
+from cube.cli.hosts import remote, rolling, software
+from cube.cli.hosts.rolling import Step
+from cube.cli.hosts.software import Program
+from cube.cli.job_state import spec_of
+from cube.cli.output import note
+from cube.model.units import listed, plural
+from cube.model.views.jobs import JobView
+
+START_TIMEOUT_S = 300
+NAMED_MAX = 10
+RESTORED = 90  # the script's exit code if the old executable is running again
+# `agent install` brings a unit that it wrote up to date, and restarts the agent only if that changed.
+_SWITCH = f"""\
+invocation() {{ systemctl show --value --property InvocationID cube; }}
+restart() {{
+  before=$(invocation)
+  if head -n 1 /etc/systemd/system/cube.service | grep -q 'cube agent install'; then
+    "$program" agent install || [ $? = {TIMED_OUT} ] || return
+  fi
+  [ "$(invocation)" = "$before" ] && verb=restart || verb=start
+  timeout {START_TIMEOUT_S} systemctl $verb cube || {{ journalctl -u cube -o cat -n 10; return 1; }}
+}}
+trap 'rm -f "$program.old"' EXIT
+if [ -e "$program.new" ]; then ln -f "$program" "$program.old"; mv "$program.new" "$program" || exit; fi
+said=$(restart 2>&1) && exit
+echo "$said"
+mv "$program.old" "$program" 2>/dev/null && restart >/dev/null 2>&1 && exit {RESTORED}
+exit 1
+"""
+
+
+def upgrade(settings: Settings, names: Sequence[str], path: Path | None, *, yes: bool) -> None:
+    """Give the nodes the executable at `path`, or that of this Cube. Raise CommandError on failure."""
+    steps = rolling.find_steps(settings, names)
+    hosts = [step.host for step in steps]
+    remote.for_each(steps, _check_installation, at_once=1)
+    software.check_program(path, hosts)
+    programs = {one: software.program_for(one, path) for one in {h.architecture for h in hosts}}
+    steps = [
+        step
+        for step in steps
+        if step.host.sha256 != programs[step.host.architecture].sha256
+        or "stale-agent" in step.host.has
+    ]
+    if not steps:
+        note("nothing to upgrade: the nodes run this executable already")
+        return
+    lines = [f"  {step.node.name} ({step.host}) runs {step.node.version}" for step in steps]
+    lines += interruptions(settings.client.jobs())
+    action = f"upgrade {plural(len(steps), 'node')}{settings.at_cluster}, one at a time"
+    announce_and_confirm(action, lines, yes=yes)
+    again = "cube host upgrade" + (f" --program {shlex.quote(str(path))}" if path else "")
+    rolling.one_by_one(
+        settings, steps, lambda step: _switch(step, programs[step.host.architecture]), again
+    )
+    note(f"upgraded {plural(len(steps), 'node')}")
+    note("next: cube status")
+
+
+def _check_installation(step: Step) -> None:
+    if "python-program" in step.host.has or not step.host.sha256:
+        raise CommandError(
+            USAGE,
+            f"cannot upgrade {step.node.name}",
+            "its agent is not a service that runs Cube's single executable",
+            "upgrade it as you installed it, and name only the other nodes",
+        )
+
+
+def interruptions(jobs: Sequence[JobView]) -> Iterator[str]:
+    """Yield the lines that say what the restart of an agent does to the jobs."""
+    yield "no job is interrupted: tasks keep running while their agent restarts"
+    leased = [
+        f"{job.name}/{group}"
+        for job in jobs
+        for group in job.groups
+        if spec_of(job, group).get("on_partition") == "stop"
+    ]
+    if leased:
+        yield f"  if a restart takes longer than their lost_after, these stop: {listed(leased, NAMED_MAX)}"
+
+
+def _switch(step: Step, program: Program) -> None:
+    host = step.host
+    if host.sha256 != program.sha256:
+        software.upload(host, program, f"{host.program}.new")
+    note(f"{host}: restarting the agent")
+    script = f"{remote.EXCLUSIVELY}program={shlex.quote(host.program)}\n{_SWITCH}"
+    result = remote.attempt(host.destination, script, timeout_s=4 * START_TIMEOUT_S)
+    if result.code:
+        outcome = "; it runs its old release again" if result.code == RESTORED else ""
+        raise CommandError(
+            FAILED,
+            f"the new agent does not start on {step.node.name}{outcome}",
+            remote.last_lines(result.output + result.errors),
+            f"journalctl -u cube    on {host}",
+        )
