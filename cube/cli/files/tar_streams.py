@@ -5,12 +5,11 @@ Directories go through this machine's tar, because Python's tarfile cannot write
 
 from __future__ import annotations
 
-import bz2
 import contextlib
 import errno
 import gzip
+import importlib
 import io
-import lzma
 import os
 import re
 import shlex
@@ -31,10 +30,12 @@ from cube.model.storage.operations import GNU_TAR_OPTIONS
 STANDARD_STREAM = "-"
 BLOCK_BYTES = 512  # the unit of st_blocks
 ERRORS_BYTES_MAX = 16 << 10
-_READERS: dict[bytes, Callable[[IO[bytes]], io.BufferedIOBase]] = {
-    b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file, mode="rb"),
-    b"\xfd7zXZ": lzma.LZMAFile,
-    b"BZh[1-9]1AY&SY": bz2.BZ2File,
+# The module and the program that read each compressed format, by its first bytes. The single file
+# and some other builds of Python lack lzma and bz2.
+_FORMATS = {
+    b"\x1f\x8b": ("gzip", "gzip"),
+    b"\xfd7zXZ": ("lzma", "xz"),
+    b"BZh[1-9]1AY&SY": ("bz2", "bzip2"),
 }
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
@@ -97,15 +98,33 @@ def read_archive(path: str) -> Generator[Piece, None, None]:
             file = stack.enter_context(open(name, "rb", closefd=not is_input))
             if file.peek().startswith(_ZSTD_MAGIC):
                 raise OSError("it is compressed with zstd; pipe it through zstd -dc")
-            readers = [one for magic, one in _READERS.items() if re.match(magic, file.peek())]
-            source = stack.enter_context(readers[0](file)) if readers else file
+            source = stack.enter_context(_decompressing(file))
             for chunk, done_bytes in counted(_chunks(source)):
                 yield chunk, file.tell() if file.seekable() else done_bytes
-    except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+    except (OSError, EOFError, zlib.error) as error:
         raise Unreadable from error
 
 
-def _chunks(source: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
+@contextlib.contextmanager
+def _decompressing(file: io.BufferedReader) -> Iterator[IO[bytes]]:
+    """Yield the file's uncompressed content. Raise OSError if its format cannot be read."""
+    formats = [one for magic, one in _FORMATS.items() if re.match(magic, file.peek())]
+    if not formats:
+        yield file
+        return
+    [(name, program)] = formats
+    try:
+        module = importlib.import_module(name)
+    except ImportError:
+        raise OSError(f"it is compressed with {program}; pipe it through {program} -dc") from None
+    try:
+        with module.open(file) as source:
+            yield source
+    except getattr(module, "LZMAError", ()) as error:
+        raise OSError(str(error)) from None
+
+
+def _chunks(source: IO[bytes]) -> Iterator[bytes]:
     return iter(lambda: source.read(CHUNK_BYTES), b"")
 
 
