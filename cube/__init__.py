@@ -2,5 +2,5 @@
 
 __version__ = "0.3.0"
 
-# scripts/build replaces this value with the commit date and adds the commit hash to the version.
+# The single-file build replaces this value with its platform, and adds a digest to the version.
 BUILD = "development"

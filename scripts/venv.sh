@@ -36,7 +36,7 @@ is_made() {
 
 # install [EXTRA]: install the requirements of pyproject.toml, unless they are up to date.
 install() {
-  local extra=${1:-} want=$ROOT target stamp
+  local extra=${1:-} target stamp
   if ! is_made; then
     local python scratch
     python=$(find_python)
@@ -57,12 +57,15 @@ install() {
   if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$target" ]; then
     return
   fi
-  [ -z "$extra" ] || want="$ROOT[$extra]"
   echo "Installing Cube and what it needs, which takes up to a minute …" >&2
   # An interrupted pip may leave half a package that counts as installed, so start over next time.
   trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
+  # Until 0.3.0, the distribution was called cube. Both would own the same files.
+  if compgen -G "$VENV/lib/*/site-packages/cube-*.dist-info" >/dev/null; then
+    "$BIN/python" -m pip uninstall -qq --yes cube
+  fi
   "$BIN/python" -m pip install -qq --no-compile --disable-pip-version-check \
-    --constraint "$ROOT/scripts/constraints.txt" --editable "$want" ||
+    --constraint "$ROOT/scripts/constraints.txt" --editable "$ROOT[agent${extra:+,$extra}]" ||
     lack "the packages could not be installed" "look at pip's message above; is the network there?"
   trap - INT TERM HUP
   printf '%s\n' "$target" >"$stamp"

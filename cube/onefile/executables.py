@@ -2,21 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
 from pathlib import Path
 from typing import Literal
 
+import cube
+from cube.onefile import building, staging
+from cube.onefile.downloads import Report, cache_directory
 from cube.onefile.errors import BuildError
 
 Architecture = Literal["amd64", "arm64"]
+EXECUTABLES_KEPT = 6  # the cache keeps those that were used last
 
 
-def executable_for(
-    architecture: Architecture, report: Callable[[str], None] = lambda _: None
-) -> Path:
+def executable_for(architecture: Architecture, report: Report = lambda _: None) -> Path:
     """Return the path of this Cube's executable for Linux hosts, building it if it is not cached.
 
     The same sources give the same bytes. `report` receives a line of progress before each slow step.
     Raise BuildError if a download fails or the cache cannot be written.
     """
-    raise BuildError(f"cannot build Cube for {architecture}", "", "scripts/build")
+    if cube.BUILD != "development":
+        return _own_executable(architecture)
+    try:
+        sources = staging.read_sources()
+        path = cache_directory() / f"cube-{staging.version_of(sources)}-{architecture}"
+        if not path.exists():
+            building.build(architecture, sources, path, report)
+        os.utime(path)
+        for old in sorted(path.parent.glob("cube-*"), key=os.path.getmtime)[:-EXECUTABLES_KEPT]:
+            old.unlink(missing_ok=True)
+    except OSError as error:
+        raise BuildError(
+            "cannot build the hosts' executable",
+            f"{error.filename or 'the cache'}: {error.strerror or error}",
+            "set XDG_CACHE_HOME to a directory of yours with 300 MB free",
+        ) from None
+    return path
+
+
+def _own_executable(architecture: Architecture) -> Path:
+    """Return the single file that this process was started from, if the hosts can run it."""
+    program = os.environ.get("CUBE_PROGRAM", "")
+    if staging.build_name(architecture) != cube.BUILD:
+        why = f"this cube is the executable for {cube.BUILD}, and cannot build others"
+    elif not os.path.isfile(program):
+        why = "this cube runs from an unpacked copy, whose executable is not here"
+    else:
+        return Path(program)
+    raise BuildError(
+        f"there is no executable for {architecture} hosts",
+        why,
+        "pipx install .    in a clone of Cube, installs a cube that builds for any host",
+    )

@@ -15,8 +15,8 @@ from pathlib import Path
 import docker
 import docker.errors
 import pytest
-from onefile.building import identify, pack
 
+from cube.onefile import building, staging
 from tests.contract.docker_rig import engine_for_tests
 from tests.e2e.clean_root import CleanRoot, populate_root
 from tests.e2e.harness import ROOT, wait_for
@@ -25,12 +25,21 @@ pytestmark = [
     pytest.mark.e2e,
     pytest.mark.root,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.needs("zstd", "busybox", "ip"),
+    pytest.mark.needs("busybox", "ip"),
 ]
 DOCKERFILE = ROOT / "scripts" / "image" / "Dockerfile"
 HELLO = "cube run --yes --name hi -- sh -c 'echo $$ >/tmp/pid; exec sleep 100000'"
 AGENT = "echo $$ >/tmp/agent; exec cube agent --insecure --data-dir /var/cube >>/tmp/agent.log 2>&1"
+LOAD_COMMANDS = (
+    "import cube.cli, importlib, pkgutil; "
+    "[importlib.import_module(one.name) "
+    'for one in pkgutil.walk_packages(cube.cli.__path__, "cube.cli.")]'
+)
 END_AGENT = "kill $(cat /tmp/agent)"
+
+
+def version_line() -> str:
+    return f"cube {staging.version_of(staging.read_sources())} (linux/amd64)\n"
 
 
 @pytest.fixture(scope="module")
@@ -44,13 +53,12 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
-def test_single_file_build_is_reproducible(built: Path, tmp_path: Path) -> None:
-    payload = tmp_path / "payload"
+def test_single_file_build_is_reproducible(built: Path) -> None:
     # Use the lowest gzip level, because higher levels would double the test's run time.
-    pack(payload, *identify(), level=1)
+    payload, _ = building.pack(staging.stage("amd64", staging.read_sources(), print), level=1)
     head, magic, packed = built.read_bytes().partition(b"\n\x1f\x8b")
     assert b"exec" in head
-    first, second = gzip.decompress(magic[1:] + packed), gzip.decompress(payload.read_bytes())
+    first, second = gzip.decompress(magic[1:] + packed), gzip.decompress(payload)
     assert hashlib.sha256(first).digest() == hashlib.sha256(second).digest()
 
 
@@ -70,7 +78,9 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
     try:
         shutil.copy(built, host.root / "bin" / "cube")
         assert host.run("command -v python3", code=127) == ""
-        assert host.run("cube version") == "cube {} ({})\n".format(*identify())
+        assert host.run("cube version") == version_line()
+        # Every command must load without the modules that the build omits.
+        host.run(f"/opt/cube/*/bin/cube-python -IS -c '{LOAD_COMMANDS}'")
         # A cube.py in the working directory must not shadow the bundled package.
         (host.root / "cube.py").write_text("raise SystemExit('not this one')")
         log = host.root / "tmp" / "dev.log"
@@ -142,7 +152,7 @@ def test_docker_image_builds_from_the_single_file_executable(built: Path, tmp_pa
             assert done.returncode == 0, done.stdout + done.stderr
         run = ["docker", "run", "--rm", "--network", "none", "cube-test", "--version"]
         output = subprocess.run(run, env=env, capture_output=True, text=True, check=True).stdout
-        assert output == "cube {} ({})\n".format(*identify())
+        assert output == version_line()
     finally:
         for image in ("cube-test", "cube-test-unpacked", "cube-test-base"):
             with contextlib.suppress(docker.errors.ImageNotFound):

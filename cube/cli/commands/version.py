@@ -11,7 +11,7 @@ from cube.cli.context import Settings, command
 
 @command("version")
 def version(settings: Settings) -> None:
-    """Print Cube's version and the date of its commit."""
+    """Print Cube's version and the platform that it was built for."""
     from cube import BUILD, __version__
 
     is_json = settings.output == "json"

@@ -20,18 +20,19 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from onefile import unpacked
-from onefile.building import HERE, ROOT, assemble
-from onefile.pinning import CONSTRAINTS
-from onefile.staging import read_pins
 
+from cube.onefile.building import MACHINES, assemble
+from cube.onefile.bundled import unpacked
+from cube.onefile.downloads import read_pins
+
+ROOT = Path(__file__).parents[3]
 ROOT_ONLY = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 STAND_IN = f"""#!/bin/sh
-shift 3
-module=$1
-shift
+while [ "$1" != -m ]; do shift; done
+module=$2
+shift 2
 case $module in
-  unpacked) exec {shlex.join([sys.executable, str(HERE / "unpacked.py")])} "$@" ;;
+  unpacked) exec {shlex.join([sys.executable, unpacked.__file__])} "$@" ;;
   *) printf '%s|' "$0" "$(umask)" "$CUBE_PROGRAM" "$@" ;;
 esac
 """
@@ -50,11 +51,12 @@ class Host:
             for name, data in (
                 ("bin/cube-python", python.encode()),
                 ("lib/big", os.urandom(300_000)),
+                ("lib/module.py", b"ANSWER = 42"),
             ):
                 entry = tarfile.TarInfo(name)
                 entry.mode, entry.size = 0o755, len(data)
                 tar.addfile(entry, io.BytesIO(data))
-        self.name = assemble(payload, "1.2.3", self.file)
+        self.name = assemble(payload.read_bytes(), "1.2.3", os.uname().machine, self.file)
 
     def start(self, *arguments: str, before: str = "", **env: str) -> subprocess.Popen[str]:
         script = f'{before}\numask 027; exec "$@"'
@@ -97,6 +99,27 @@ def test_executable_unpacks_itself_on_first_start_and_reuses_the_files_later(hos
     (host.programs / host.name / "lib" / "big").unlink()
     assert host.run("ps") == (host.output("ps"), "")
     assert not (host.programs / host.name / "lib" / "big").exists(), "unpacked again"
+
+
+def test_modules_are_compiled_when_they_are_unpacked(host: Host) -> None:
+    host.run("ps")
+    assert len(list((host.programs / host.name).glob("lib/__pycache__/module.*.pyc"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("system", "why"),
+    [("Linux riscv64", "this host is riscv64"), ("Darwin arm64", "this machine runs Darwin")],
+)
+def test_executable_for_another_system_names_it_and_unpacks_nothing(
+    tmp_path: Path, system: str, why: str
+) -> None:
+    (uname := tmp_path / "other/uname").parent.mkdir()
+    uname.write_text(f"#!/bin/sh\necho {system}\n")
+    uname.chmod(0o755)
+    host = Host(tmp_path, ["/bin/sh"], f"{uname.parent}:{os.environ['PATH']}")
+    out, err = host.run("ps")
+    assert out == "" and err.startswith(f"error: {host.file} is for ") and f"why: {why}\n" in err
+    assert not host.programs.exists()
 
 
 @pytest.mark.parametrize("entry", [".", "", "./"])
@@ -269,19 +292,22 @@ def test_cleanup_deletes_only_unpacked_copies_of_the_executable_that_are_not_in_
     assert set(os.listdir(tmp_path)) == kept - {used}
 
 
-def test_bundled_dependency_versions_match_the_tested_ones() -> None:
+@pytest.mark.parametrize("architecture", MACHINES)
+def test_bundled_dependency_versions_match_the_tested_ones(architecture: str) -> None:
     tested = {
         line.partition("==")[0].lower().replace("_", "-"): line.strip().partition("==")[2]
-        for line in CONSTRAINTS.read_text().splitlines()
+        for line in (ROOT / "scripts/constraints.txt").read_text().splitlines()
         if "==" in line
     }
-    packed = {
-        pin.name.replace("_", "-"): pin.version for pin in read_pins() if ".conda" not in pin.url
-    }
-    assert packed == {name: tested[name] for name in packed}, "try: scripts/build --pin"
+    pins = read_pins(architecture)
+    from_pypi = [pin for pin in pins if not pin.urls[0].endswith((".conda", ".deb"))]
+    packed = {pin.name.replace("_", "-"): pin.version for pin in from_pypi}
+    assert {"python", "restic"} <= {pin.name for pin in pins}
+    assert packed == {name: tested[name] for name in packed}, "try: scripts/tools/pin-packages"
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = {re.split(r"[=>]", one)[0] for one in project["dependencies"]}
-    assert wanted <= set(packed), "name it in scripts/onefile/pinning.py"
+    # Only a build needs zstandard, and the executable builds nothing.
+    assert wanted - set(packed) == {"zstandard"}, "name it in scripts/tools/pin-packages"
 
 
 def test_the_scheduler_needs_no_linear_algebra() -> None:

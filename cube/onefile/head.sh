@@ -1,7 +1,7 @@
 #!/bin/sh
 # Cube as a single file: this script, followed by a gzipped tar of Python and Cube. The first run unpacks the
 # archive into a directory named after its content. Later runs reuse that directory.
-name=@NAME@ lines=@LINES@ size=@SIZE@
+name=@NAME@ machine=@MACHINE@ lines=@LINES@ size=@SIZE@
 
 # Drop relative entries from PATH, because the current directory may be an untrusted project.
 rest=${PATH-}: absolute=
@@ -76,7 +76,7 @@ unpack() {
   why="other users can write to $1, or to a directory above it"
   is_safe "$1" &&
     why=$(tail -n +$lines "$0" | tar -xzf - -C "$new" 2>&1) &&
-    why=$("$new/bin/cube-python" -I -S -m unpacked settle "$1" "$name" "$new" 2>&1) &&
+    why=$("$new/bin/cube-python" -IBS -X no_debug_ranges -m unpacked settle "$1" "$name" "$new" 2>&1) &&
     why="other users can write to $1/$name" && is_safe "$1/$name" && return
   rm -rf "$new"
   return 1
@@ -91,6 +91,15 @@ for base in "$first" "$second"; do
     is_safe "$real/$name" && run "$real" "$@"
 done
 
+# QEMU_LD_PREFIX tells an emulator where to find the libraries of another architecture.
+system=$(uname -sm 2>/dev/null)
+case $system in
+  "" | "Linux $machine") ;;
+  Linux*) [ -n "${QEMU_LD_PREFIX-}" ] || fail "$0 is for $machine hosts" "this host is ${system#* }" \
+    "cube host add HOST    on your laptop, picks the right file; scripts/build makes those for x86_64 and aarch64" ;;
+  *) fail "$0 is for Linux hosts" "this machine runs ${system%% *}" \
+    "pipx install .    in a clone of Cube, installs the command on a laptop" ;;
+esac
 has=$(wc -c <"$0")
 [ "$has" -eq $size ] || fail "$0 is incomplete" "it has $((has)) of $size bytes" "copy it again"
 mask=$(umask)
@@ -112,4 +121,4 @@ done
 if command -v gzip >/dev/null && ! tail -n +$lines "$0" | gzip -t 2>/dev/null; then
   fail "$0 is damaged" "" "copy it again"
 fi
-fail "cube cannot unpack itself" "$reasons" "CUBE_PROGRAMS=DIRECTORY cube …, with 100 MB free and not mounted noexec"
+fail "cube cannot unpack itself" "$reasons" "CUBE_PROGRAMS=DIRECTORY cube …, with 200 MB free and not mounted noexec"

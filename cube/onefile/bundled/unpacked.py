@@ -2,7 +2,7 @@
 
 The file's shell header runs this with the Python that it has just unpacked:
 
-    -m unpacked settle BASE NAME NEW    moves NEW to BASE/NAME, safely even if the power fails
+    -m unpacked settle BASE NAME NEW    compiles NEW and moves it to BASE/NAME, even if the power fails
     -m unpacked tidy BASE NAME          deletes other versions in BASE that no process runs from
 """
 
@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import os
+import py_compile
 import re
 import shutil
 import sys
@@ -20,16 +22,20 @@ import sys
 NEW = ".new-"
 # matches the directory names returned by building.assemble()
 VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"
+COMPILERS_MAX = 4  # processes
+ARM_RESTIC_GLIBC = (2, 34)  # restic for ARM is Debian's, which is not a static program
 
 
 def settle(base: str, name: str, new: str) -> None:
-    """Sync the unpacked directory to disk and move it into place.
+    """Compile the unpacked directory, sync it to disk and move it into place.
 
     If two processes do this at the same time, the first one wins.
     """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "memfd_create"):
         sys.exit("this host's glibc is older than 2.27")
+    _compile(f"{new}/lib")
+    _drop_unusable_restic(f"{new}/libexec/restic")
     directory = os.open(new, os.O_RDONLY)
     libc.syncfs(directory)
     os.close(directory)
@@ -39,6 +45,42 @@ def settle(base: str, name: str, new: str) -> None:
         if not os.path.isdir(f"{base}/{name}"):
             raise
         shutil.rmtree(new)
+
+
+def _compile(library: str) -> None:
+    """Compile all modules now, because the users who import them may be unable to write here."""
+    sources = [
+        f"{directory}/{name}"
+        for directory, _, names in os.walk(library)
+        for name in names
+        if name.endswith(".py")
+    ]
+    count = min(len(os.sched_getaffinity(0)), COMPILERS_MAX)
+    # Fork by hand, because multiprocessing needs /dev/shm.
+    children = []
+    for share in range(count):
+        if child := os.fork():
+            children.append(child)
+            continue
+        gc.disable()
+        try:
+            for source in sources[share::count]:
+                unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
+                py_compile.compile(source, doraise=True, invalidation_mode=unchecked)
+        except OSError as error:
+            sys.exit(error.strerror)
+        sys.exit(0)
+    statuses = [os.waitpid(child, 0)[1] for child in children]
+    if any(statuses):
+        sys.exit("cannot compile Cube")
+
+
+def _drop_unusable_restic(path: str) -> None:
+    """Delete the bundled restic if this host cannot load it, so that Cube uses the host's own."""
+    glibc = (os.confstr("CS_GNU_LIBC_VERSION") or "").removeprefix("glibc ")
+    if os.uname().machine == "aarch64" and tuple(map(int, glibc.split(".")[:2])) < ARM_RESTIC_GLIBC:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path)
 
 
 def tidy(base: str, name: str) -> None:

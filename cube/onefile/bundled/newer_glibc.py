@@ -4,17 +4,11 @@ conda-forge builds Python for that version. The replacements behave like those i
 library, and call the host's glibc (2.27 or newer).
 
 In the single-file build, `cube` imports this module first. It patches `os` at run time, because
-`os` is a frozen module whose file is never read. IN_SIGNAL is appended to the source of `signal`.
+`os` is a frozen module whose file is never read. The build appends a function to the source of `signal`.
 """
 
 import ctypes
 import os
-
-IN_SIGNAL = """
-def pidfd_send_signal(pidfd, signalnum, siginfo=None, flags=0):
-    import newer_glibc
-    newer_glibc.pidfd_send_signal(pidfd, signalnum, flags)
-"""
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (

@@ -1,0 +1,1 @@
+"""Modules that the build puts next to the standard library. They cannot import Cube."""
