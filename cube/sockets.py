@@ -31,6 +31,7 @@ def keep_alive(connection: object) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (
             ("TCP_KEEPIDLE", KEEPALIVE_IDLE_S),
+            ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # the same option on macOS
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_PROBES),
         ):

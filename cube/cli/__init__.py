@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import gc
+import os
+import sys
 
 # A short command spends most of its time on imports, whose objects are never freed. With this
 # threshold (the default is 700), it ends before the first collection.
 ALLOCATIONS_PER_COLLECTION = 100_000
+_USE_WSL = """\
+error: cube does not run on Windows itself
+  why: it needs the terminals, signals and file modes of Linux or macOS
+  try: wsl --install    then use WSL: install and run cube in its Linux shell
+"""
 
 
 def main() -> None:
     """Run the command line, and exit with one of the codes in cube/cli/exits.py."""
+    # Only Windows lacks this function. Check before any import that would fail there.
+    if not hasattr(os, "geteuid"):
+        sys.stderr.write(_USE_WSL)
+        raise SystemExit(1)
     gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
     try:
         from cube.cli.conceal import conceal_arguments

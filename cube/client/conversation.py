@@ -90,17 +90,14 @@ class ExecSession:
         """
         if stdin is None:
             self.send_message(ToCommand(end_input=True))
-        poll = select.poll()
-        poll.register(wake, select.POLLIN)
         while self._ended is None:
-            takes_input = (
-                stdin is not None and self.is_started and len(self._unsent) < UNSENT_BYTES_MAX
-            )
             self._queue_pending_control()
-            poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._unsent else 0))
-            if takes_input and stdin is not None:
-                poll.register(stdin, select.POLLIN)
-            ready = dict(poll.poll(0 if self._has_pending() else None))
+            readers = [wake, self._socket.fileno()]
+            if stdin is not None and self.is_started and len(self._unsent) < UNSENT_BYTES_MAX:
+                readers.append(stdin)
+            writers = [self._socket] if self._unsent else []
+            # On macOS, poll() does not work with terminals.
+            ready, _, _ = select.select(readers, writers, [], 0 if self._has_pending() else None)
             if wake in ready:
                 os.read(wake, 4096)
                 on_wake()
@@ -108,12 +105,8 @@ class ExecSession:
                 self._receive(output_fds)
             if self._unsent:
                 self._send()
-            if takes_input and stdin is not None:
-                # Unregister stdin, because poll() reports a closed descriptor even if no events are
-                # requested.
-                poll.unregister(stdin)
-                if stdin in ready and not self._read_input(stdin):
-                    stdin = None
+            if stdin is not None and stdin in ready and not self._read_input(stdin):
+                stdin = None
         return self._ended
 
     def _queue_pending_control(self) -> None:
@@ -127,7 +120,7 @@ class ExecSession:
             self._size = None
 
     def _has_pending(self) -> bool:
-        """Return True if TLS has buffered decrypted data, which poll() cannot detect."""
+        """Return True if TLS has buffered decrypted data, which select() cannot detect."""
         return isinstance(self._socket, ssl.SSLSocket) and self._socket.pending() > 0
 
     def _read_input(self, stdin: int) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-import immutables
 import msgspec
 
 from cube.model.autoscaling import ScaleDecision
@@ -42,6 +41,12 @@ from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
 from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
 from cube.model.units import format_time
+
+try:
+    from immutables import Map
+except ImportError:
+    # A laptop may lack the library. The command line imports this module, but never holds a state.
+    Map = dict  # type: ignore[assignment, misc]
 
 # number of command outcomes remembered; more than any client can have in flight
 OUTCOMES_MAX = 10_000
@@ -413,59 +418,59 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     index: int = 0  # index of the last applied log entry
     term: int = 0  # term of the last applied log entry
     now_ms: int = 0  # cluster time of the last applied entry; only CorrectTime sets it back
-    nodes: immutables.Map[NodeId, Node] = immutables.Map()
-    jobs: immutables.Map[JobId, Job] = immutables.Map()
-    tasks: immutables.Map[TaskId, Task] = immutables.Map()
+    nodes: Map[NodeId, Node] = Map()
+    jobs: Map[JobId, Job] = Map()
+    tasks: Map[TaskId, Task] = Map()
     # Limit on the total size of all job specs, or 0 until a command first sets it.
     specs_bytes_max: int = 0
     # start time of the current rebalancing round, or 0 if no round is in progress
     rebalance_since_ms: int = 0
     # volume records, keyed by job id and then by volume_key
-    volumes: immutables.Map[JobId, immutables.Map[str, Volume]] = immutables.Map()
+    volumes: Map[JobId, Map[str, Volume]] = Map()
     storage: Storage = NO_STORAGE  # the current copy of each volume, backups and operations
     # secrets and configs, keyed by StoredRef.key
-    stored: immutables.Map[str, Stored] = immutables.Map()
+    stored: Map[str, Stored] = Map()
     # site certificates, keyed by host name
-    certificates: immutables.Map[str, SiteCertificate] = immutables.Map()
+    certificates: Map[str, SiteCertificate] = Map()
     # ACME challenges, keyed by token; some may have expired
-    acme_challenges: immutables.Map[str, Challenge] = immutables.Map()
+    acme_challenges: Map[str, Challenge] = Map()
     # the cluster's own image repositories, keyed by name
-    repositories: immutables.Map[str, Repository] = immutables.Map()
+    repositories: Map[str, Repository] = Map()
     # the addresses that slots keep, keyed by node number and then by task number
-    kept_addresses: immutables.Map[int, immutables.Map[int, KeptAddress]] = immutables.Map()
+    kept_addresses: Map[int, Map[int, KeptAddress]] = Map()
     apps: dict[str, App] = {}  # apps, keyed and sorted by name
     notifications: Notifications = NO_NOTIFICATIONS
-    outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()
+    outcomes: Map[CommandId, RememberedOutcome] = Map()
     outcome_first: int = 0  # sequence number of the oldest remembered outcome
     outcome_next: int = 0
     # The remaining fields are derived indexes, rebuilt when a snapshot is loaded.
     specs_bytes: int = 0  # total encoded size of all versions of all job specs
-    node_names: immutables.Map[str, NodeId] = immutables.Map()
-    job_names: immutables.Map[str, JobId] = immutables.Map()
-    tasks_by_job: immutables.Map[JobId, JobTaskIds] = immutables.Map()
-    tasks_by_node: immutables.Map[NodeId, TaskIdSet] = immutables.Map()
+    node_names: Map[str, NodeId] = Map()
+    job_names: Map[str, JobId] = Map()
+    tasks_by_job: Map[JobId, JobTaskIds] = Map()
+    tasks_by_node: Map[NodeId, TaskIdSet] = Map()
     # Scheduled and running tasks are not indexed (see UNINDEXED).
-    tasks_by_state: immutables.Map[TaskState, immutables.Map[TaskId, None]] = immutables.Map()
+    tasks_by_state: Map[TaskState, Map[TaskId, None]] = Map()
     # preempted tasks whose resources have not yet been released
-    preempted: immutables.Map[TaskId, None] = immutables.Map()
-    pulling: immutables.Map[TaskId, None] = immutables.Map()  # see Task.awaits_pull
-    reserved: immutables.Map[NodeId, Resources] = immutables.Map()
-    ports: immutables.Map[str, immutables.Map[int, TaskId]] = immutables.Map()
+    preempted: Map[TaskId, None] = Map()
+    pulling: Map[TaskId, None] = Map()  # see Task.awaits_pull
+    reserved: Map[NodeId, Resources] = Map()
+    ports: Map[str, Map[int, TaskId]] = Map()
     # For each node, a bitmap of the addresses in its subnet (Task.number) that unreleased tasks
     # use.
-    task_numbers: immutables.Map[NodeId, int] = immutables.Map()
+    task_numbers: Map[NodeId, int] = Map()
     # Maps the number of each service address (see Job.addresses) to the job that owns the address.
-    service_numbers: immutables.Map[int, JobId] = immutables.Map()
+    service_numbers: Map[int, JobId] = Map()
     # Maps each port_key to the jobs that publish that port. The first job listed owns the port; a
     # rollback may add a second job.
-    published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
-    outcome_order: immutables.Map[int, CommandId] = immutables.Map()
+    published: Map[int, tuple[JobId, ...]] = Map()
+    outcome_order: Map[int, CommandId] = Map()
     # Tasks that should stop but may still be running, keyed by the volumes and host paths that they
     # write to (model.storage.volumes.written_by).
-    ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
+    ending: Map[str, Map[TaskId, None]] = Map()
     # Maps a job name to the ids of the deleted jobs with that name that still have tasks. A new job
     # may have reused the name.
-    removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()
+    removed: Map[str, tuple[JobId, ...]] = Map()
 
     def ids_of_job(self, job_id: JobId) -> JobTaskIds:
         return self.tasks_by_job.get(job_id, NO_JOB_TASKS)

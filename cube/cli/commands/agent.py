@@ -15,6 +15,7 @@ from cube.cli.conceal import conceal_join_token
 from cube.cli.context import GroupWithExamples
 from cube.cli.exits import FAILED, OK, USAGE, CommandError
 from cube.cli.inherited import ignore_write_errors
+from cube.cli.platforms import require_node_support
 from cube.cli.tokenfile import read_token
 
 SYSTEMD_COMMANDS = {
@@ -59,6 +60,7 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
             what = f"`cube agent {ctx.invoked_subcommand}` takes its options behind its name"
             raise CommandError(USAGE, what, hint=f"cube agent {ctx.invoked_subcommand} --help")
         return OK
+    require_node_support("agent")
     conceal_join_token()
     if token_file == "-":
         flags["token"] = read_token(token_file, "join token")

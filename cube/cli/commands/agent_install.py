@@ -13,6 +13,7 @@ import click
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import WithExamples
 from cube.cli.exits import OK
+from cube.cli.platforms import require_node_support
 
 F = TypeVar("F", bound=Callable[..., Any])
 _NODE_OPTIONS = (
@@ -58,6 +59,7 @@ def install(join_token: str | None, token_file: str | None, user: str | None, **
     Writes the service unit and /etc/cube/cube.toml, then waits until the agent is ready. Running
     the command again changes only the settings that you pass as options.
     """
+    require_node_support("agent install")
     from cube.cli.install import service
 
     service.install(join_token, token_file, user, flags)
@@ -73,6 +75,7 @@ def uninstall(stop_tasks: bool, yes: bool) -> int:
     Tasks keep running unless --stop-tasks is given. The configuration and the data directory are
     kept.
     """
+    require_node_support("agent uninstall")
     from cube.cli.install import service
 
     if stop_tasks:

@@ -29,8 +29,8 @@ _cube() {
     if [[ -z $kind ]]; then kind=$line; else COMPREPLY+=("$line"); fi
   done < <(printf '%s\n' "${COMP_LINE:0:COMP_POINT}" "$2" | "$1" completion --answer bash 2>/dev/null)
   case $kind in
-    files) compopt -o default ;;
-    open) compopt -o nospace ;;
+    files) compopt -o default 2>/dev/null ;; # the bash of macOS has no compopt
+    open) compopt -o nospace 2>/dev/null ;;
   esac
 }
 complete -F _cube cube

@@ -34,6 +34,7 @@ from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
 from cube.cli.job_state import serves
 from cube.cli.output import Style, note, out
+from cube.cli.platforms import require_node_support
 from cube.cli.target import LOCAL_CONTEXT, learn
 from cube.cli.waiting.rollout import Watch, tasks_gone, wait_until
 from cube.cli.waiting.watching import display
@@ -124,6 +125,7 @@ class DevCluster:
 def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     """Start a temporary cluster on this machine, with real agents and real failures. Ctrl-C stops
     everything it started."""
+    require_node_support("dev")
     first = _first_job(job)
     clean_up_abandoned_clusters()
     cluster = DevCluster(Path(tempfile.mkdtemp(prefix=PREFIX)))

@@ -105,7 +105,9 @@ class ReadGate:
     def _check(self, real: Path, verb: str) -> None:
         what = f"refusing to {verb} {str(real)!r}"
         for private in self._private:
-            if real.is_relative_to(private) or private.is_relative_to(real):
+            # A Mac's file system ignores case, and real_path() keeps the spelling that it is given.
+            one, other = (Path(str(path).casefold()) for path in (real, private))
+            if one.is_relative_to(other) or other.is_relative_to(one):
                 why = f"{private} may hold Cube's credentials, which no project can read"
                 raise CommandError(USAGE, what, why, "use a path that has only the project's files")
         if self._is_allowed(real):

@@ -73,7 +73,10 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
         raise CommandError(
             FAILED,
             f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
-            hint="apt-get install docker-buildx    (or docker-buildx-plugin, of Docker's own packages)",
+            hint=engine.install_hint(
+                "docker-buildx    (or docker-buildx-plugin, of Docker's own packages)",
+                "docker-buildx",
+            ),
         )
 
 

@@ -11,6 +11,7 @@ import difflib
 import json
 import signal
 import subprocess
+import sys
 from typing import Any
 
 from cube.cli.exits import FAILED, NOT_FOUND, CommandError
@@ -44,9 +45,17 @@ def no_docker(error: OSError) -> CommandError:
     return CommandError(
         FAILED,
         _NO_DOCKER if is_missing else f"cannot run docker: {error.strerror}",
-        hint="apt-get install docker.io\n"
+        hint=f"{install_hint('docker.io', 'docker colima')}\n"
         "cube image push --file web.tar    (an archive of `docker save`, made where the image is)",
     )
+
+
+def install_hint(debian: str, homebrew: str) -> str:
+    """Return the command that installs one of Docker's programs on this machine."""
+    system: str = sys.platform
+    if system == "darwin":
+        return f"brew install {homebrew}    (or install Docker Desktop)"
+    return f"apt-get install {debian}"
 
 
 def last_line(text: str) -> str:

@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
+from tests.support import mac
 
 JOB = """
 name = "shop"
@@ -81,6 +82,37 @@ def test_exec_runs_on_node_that_hosts_task_and_logs_the_caller(cluster: TestClus
     assert len(audit_lines) == 3
     assert all("actor=token:" in line and "task=shop.web.0" in line for line in audit_lines)
     assert "exec_started" not in other.log.read_text()
+
+
+def test_everyday_commands_work_on_an_imitation_of_macos(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    node = cluster.nodes[0]
+    env = {"PYTHONPATH": str(ROOT), "CUBE_DATA_DIR": str(node.trusted), "CUBE_ADDR": node.address}
+
+    def cube(*arguments: str) -> str:
+        done = subprocess.run(
+            [*mac.COMMAND, *arguments],
+            cwd=tmp_path,
+            env=os.environ | env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    (tmp_path / "shop.toml").write_text(JOB)
+    cube("run", "--detach", "shop.toml")
+    assert "shop" in cube("status")
+    assert "begun" in cube("logs", "shop/web")
+    assert cube("exec", "-i", "shop.web.0", "--", "sh", "-c", "cat; echo done") == "done\n"
+    cube("cp", "shop.web.0:/etc/passwd", "copy")
+    assert "root:" in (tmp_path / "copy").read_text()
+    assert "#sign-in=" in cube("ui", "--print")
+    cube("raft", "snapshot", "save", "saved")
+    assert "1 job" in cube("raft", "snapshot", "inspect", "saved")
 
 
 def test_cp_copies_files_to_and_from_task_on_another_node(

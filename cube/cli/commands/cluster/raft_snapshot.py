@@ -18,6 +18,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.install.systemd import start_command
 from cube.cli.output import note, out, raw
+from cube.cli.platforms import require_node_support
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     SavedHeader,
@@ -232,6 +233,7 @@ def restore(
     """
     from cube.model.levels import SINCE
 
+    require_node_support("cluster restore")
     _check_source(file, options)
     places = {name: options[name] for name in ("bind", "advertise", "raft")}
     config = _agent_config(
@@ -372,6 +374,7 @@ def _read_keys(keys: str | None, data_dir: str, again: str) -> NodeKeys:
 
 
 def _keys_in(path: Path) -> NodeKeys:
+    require_node_support("raft snapshot inspect --keys")
     from cube.agent.offline.restore import read_keys
 
     try:

@@ -15,6 +15,7 @@ from cube.cli.context import Settings, command
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.install.systemd import start_command
 from cube.cli.output import note, out, raw
+from cube.cli.platforms import require_node_support
 from cube.model.errors import BadConfig, BadPacket, Unavailable
 from cube.model.units import plural
 
@@ -49,6 +50,7 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
     If only the nodes' addresses have changed, do not use this command. Instead, start each agent
     with --join and the address of another node.
     """
+    require_node_support("cluster recover")
     _check_address(advertise)
     recovery = _open(Path(data_dir))
     next_start = start_command(data_dir, f" --advertise {advertise}" if advertise else "")
