@@ -142,9 +142,9 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
 def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     """Return the error for an unreachable agent, with a hint that fits the cause."""
     where = ", ".join(address for address, _ in error.causes)
-    if parse_address(error.causes[0][0]).ssh:
+    if through_ssh := [pair for pair in error.causes if parse_address(pair[0]).ssh]:
         why = "\n".join(dict.fromkeys(cause for _, cause in error.causes))
-        hint = _ssh_hint(*error.causes[0])
+        hint = _ssh_hint(*through_ssh[0])
         return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:

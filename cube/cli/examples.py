@@ -320,6 +320,7 @@ EXAMPLES: dict[str, str] = {
     "cluster rotate-keys": "cube cluster rotate-keys",
     "login": """
         cube login 10.0.0.1  # asks for an API token
+        cube login ssh://root@10.0.0.1  # through ssh; needs no token and no open port
         cube login 10.0.0.1 --context lab --token-file token
         """,
     "context": """

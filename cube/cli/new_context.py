@@ -110,9 +110,12 @@ def _new_context(
 
 
 def merged_addresses(new: Sequence[str], old: Sequence[str]) -> tuple[str, ...]:
-    """Return the new addresses, followed by the old ssh:// addresses of other hosts."""
+    """Return the new addresses, followed by the old ones that they do not replace.
+
+    An ssh:// address replaces the one of the same host, and a direct address all direct ones.
+    """
     by_host: dict[object, str] = {}
-    for address in (*new, *filter(is_ssh, old)):
+    for address in (*new, *(old if is_ssh(new[0]) else filter(is_ssh, old))):
         host: object = address
         with contextlib.suppress(ValueError):
             if is_ssh(address):

@@ -144,11 +144,11 @@ def learn(contexts: Contexts, context: Context, client: Client) -> None:
 def with_nodes(context: Context, client: Client) -> Context:
     """Return the context with the cluster's node addresses appended to the user-supplied ones.
 
-    ssh:// addresses are kept. If the user logged in through one, nothing is added, because the
-    nodes' ports are probably closed to this machine. May raise ClientError.
+    ssh:// addresses are kept. If there are no others, nothing is added, because the nodes' ports are
+    probably closed to this machine. May raise ClientError.
     """
-    typed = context.addresses[0]
-    if is_ssh(typed):
+    typed = next((address for address in context.addresses if not is_ssh(address)), None)
+    if typed is None:
         return context
     is_local = is_loopback(_host_and_port(typed)[0])
     nodes = sorted(client.nodes(), key=lambda node: (node.role == "learner", node.name))
@@ -159,8 +159,8 @@ def with_nodes(context: Context, client: Client) -> Context:
         and _host_and_port(node.http_address) != _host_and_port(typed)
         and (is_local or not is_loopback(_host_and_port(node.http_address)[0]))
     ]
-    direct = (typed, *others)[:ADDRESSES_MAX]
-    return msgspec.structs.replace(context, addresses=(*direct, *filter(is_ssh, context.addresses)))
+    kept = [address for address in context.addresses if address == typed or is_ssh(address)]
+    return msgspec.structs.replace(context, addresses=(*kept, *others[: ADDRESSES_MAX - 1]))
 
 
 def is_ssh(address: str) -> bool:

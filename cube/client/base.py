@@ -55,6 +55,11 @@ class BaseClient:
         return self._transport.first
 
     @property
+    def addresses(self) -> tuple[Address, ...]:
+        """Return all addresses in the order in which they are tried."""
+        return self._transport.addresses
+
+    @property
     def has_answered(self) -> bool:
         return self._transport.has_answered
 

@@ -1,6 +1,6 @@
 """Open a TLS connection to an agent through ssh, using the first host that responds.
 
-ssh gives no sign that it has connected, so an attempt lasts until the TLS handshake is done. Attempts
+ssh gives no sign that it has connected, so an attempt lasts until the agent responds. Attempts
 overlap, as in `happy_eyeballs`, and therefore never ask the user anything. Only if all of them fail
 does ssh get the terminal, for one host at a time.
 """
@@ -15,14 +15,16 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from cube.client import ssh
 from cube.client.errors import SSH_NO_AGENT, SshFailed
-from cube.client.happy_eyeballs import DialResult, HostPort, dial
+from cube.client.happy_eyeballs import DialResult, dial
 from cube.model.parsing.addresses import join_address
-from cube.tls import is_cut_off, tls_handshake
+from cube.tls import is_cut_off
 
 HEAD_START_S = 1.5  # most new ssh connections take less
+DIRECT_TIMEOUT_S = 3.0  # a closed port must not delay ssh's questions and errors for long
 EXIT_TIMEOUT_S = 2.0  # time for ssh to exit after it has closed the connection
 BUFFER_BYTES = 256 << 10  # the default for a socket pair is 8 KiB on macOS
 EXIT_REFUSED = 97
@@ -33,46 +35,65 @@ _RELAY = (
 )
 _terminal = threading.Lock()
 
-# An agent behind ssh, or one that is reached directly.
-Route = ssh.Destination | HostPort
+# Begins TLS on a connection to a host, and returns the socket to use once the agent has responded.
+Greet = Callable[[socket.socket, str], socket.socket]
+
+
+class Route(Protocol):
+    """An agent's address. `ssh` is its ssh:// URL, or empty if it is reached directly."""
+
+    @property
+    def host(self) -> str: ...
+    @property
+    def port(self) -> int: ...
+    @property
+    def ssh(self) -> str: ...
 
 
 class _SshEnded(Exception):
-    """Raised when ssh ends before the TLS handshake is done."""
+    """Raised when ssh ends before the agent has responded."""
 
     def __init__(self, code: int, message: str) -> None:
         self.code, self.message = code, message
 
 
-def dial_any(routes: Sequence[Route], tls: ssl.SSLContext, timeout_s: float) -> DialResult:
-    """Connect to the first agent that responds. A connection through ssh is already encrypted."""
+def dial_any(routes: Sequence[Route], greet: Greet, timeout_s: float) -> DialResult:
+    """Return a connection to the first agent that responds to `greet`."""
 
     def reach(number: int) -> socket.socket:
         route = routes[number]
-        if isinstance(route, ssh.Destination):
-            return _open(route, tls, timeout_s)
-        dialled = dial([route], timeout_s)
-        if dialled.connection is None:
-            raise dialled.failures[0]
-        return dialled.connection
+        if route.ssh:
+            return _open(ssh.parse_destination(route.ssh), greet, timeout_s)
+        return _open_directly(route, greet, timeout_s)
 
     result = _race(len(routes), reach)
     if result.winner is not None or not ssh.can_ask():
         return result
-    failures = result.failures
-    for number, route in enumerate(routes):
-        error = failures[number]
-        if isinstance(route, ssh.Destination) and getattr(error, "needs_answer", False):
+    failures = dict(result.failures)
+    for number, error in sorted(result.failures.items()):
+        if isinstance(error, SshFailed) and error.needs_answer:
             try:
                 with _terminal:
-                    ssh.connect_asking(route)
+                    ssh.connect_asking(ssh.parse_destination(routes[number].ssh))
                 connection = reach(number)
             except OSError as again:
                 failures[number] = again
             else:
                 del failures[number]
                 return DialResult(number, connection, failures)
-    return result
+    return DialResult(None, None, failures)
+
+
+def _open_directly(route: Route, greet: Greet, timeout_s: float) -> socket.socket:
+    dialled = dial([(route.host, route.port)], min(timeout_s, DIRECT_TIMEOUT_S))
+    if dialled.connection is None:
+        raise dialled.failures[0]
+    dialled.connection.settimeout(timeout_s)
+    try:
+        return greet(dialled.connection, route.host)
+    except BaseException:
+        dialled.connection.close()
+        raise
 
 
 def _race(count: int, reach: Callable[[int], socket.socket]) -> DialResult:
@@ -109,25 +130,25 @@ def _race(count: int, reach: Callable[[int], socket.socket]) -> DialResult:
     return DialResult(None, None, failures)
 
 
-def _open(destination: ssh.Destination, tls: ssl.SSLContext, timeout_s: float) -> ssl.SSLSocket:
+def _open(destination: ssh.Destination, greet: Greet, timeout_s: float) -> socket.socket:
     """Connect to the host's agent. May raise SshFailed, or SSLError if TLS fails."""
     host, port = destination.api
     forward = ("-W", join_address(host, port))
     try:
         try:
-            return _through(destination, forward, (), tls, timeout_s)
+            return _through(destination, forward, (), greet, timeout_s)
         except _SshEnded as ended:
             if ended.code == ssh.EXIT_SSH:
                 raise
         # The shared connection has died under this attempt, so the next one opens another.
-        return _through(destination, forward, (), tls, timeout_s)
+        return _through(destination, forward, (), greet, timeout_s)
     except _SshEnded as ended:
         if not ssh.is_connected(destination):
             raise ssh.failure_of(destination, ended.message) from None
     # ssh does not say whether sshd forbids forwarding or nothing listens. The relay finds out.
     relay = _RELAY.format(host=host, port=port, refused=EXIT_REFUSED)
     try:
-        return _through(destination, (), (relay,), tls, timeout_s)
+        return _through(destination, (), (relay,), greet, timeout_s)
     except _SshEnded as ended:
         if ended.code == EXIT_REFUSED:
             raise SshFailed(SSH_NO_AGENT) from None
@@ -149,12 +170,13 @@ def _through(
     destination: ssh.Destination,
     options: Sequence[str],
     command: Sequence[str],
-    tls: ssl.SSLContext,
+    greet: Greet,
     timeout_s: float,
-) -> ssl.SSLSocket:
-    """Start ssh, and shake hands over its input and output. ssh ends when the result is closed."""
+) -> socket.socket:
+    """Start ssh, and greet the agent over its input and output. ssh ends when the result is closed."""
     ours, theirs = socket.socketpair()
-    with ours, tempfile.TemporaryFile() as stderr:  # the handshake detaches `ours`
+    with contextlib.ExitStack() as on_failure, tempfile.TemporaryFile() as stderr:
+        on_failure.enter_context(ours)
         with theirs:
             for end in (ours, theirs):
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
@@ -162,7 +184,7 @@ def _through(
             process = ssh.start(destination, options, command, streams)
         ours.settimeout(timeout_s)
         try:
-            connection = tls_handshake(tls, ours, destination.api[0])
+            connection = greet(ours, destination.api[0])
         except OSError as error:
             if isinstance(error, ConnectionError) or is_cut_off(error):
                 with contextlib.suppress(subprocess.TimeoutExpired):
@@ -172,5 +194,6 @@ def _through(
             if isinstance(error, TimeoutError):
                 raise SshFailed(f"timed out\n{ssh.last_words(stderr)}".strip()) from None
             raise
+        on_failure.pop_all()
     threading.Thread(target=process.wait, daemon=True).start()
     return connection

@@ -7,6 +7,7 @@ Idempotency-Key.
 from __future__ import annotations
 
 import contextlib
+import functools
 import http.client
 import os
 import socket
@@ -125,6 +126,10 @@ class Transport:
         if not addresses:
             raise ValueError("at least one address is needed")
         self._addresses = [_with_scheme(parse_address(text), credentials) for text in addresses]
+        if any(at.ssh for at in self._addresses) and any(
+            at.scheme == "http" for at in self._addresses
+        ):
+            raise ValueError("ssh:// and http:// addresses cannot belong to the same cluster")
         self._credentials = credentials
         self._tls: ssl.SSLContext | None = None
         if any(address.scheme == "https" for address in self._addresses):
@@ -206,6 +211,10 @@ class Transport:
         """Return the address to try first, preferring the one that responded most recently."""
         return self._addresses[0]
 
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        return tuple(self._addresses)
+
     def _current_tls(self) -> ssl.SSLContext:
         stamp = _stamp(self._credentials.ca_file)
         if stamp != self._ca_stamp:  # The cluster's CA may be rotated while a command runs.
@@ -262,22 +271,9 @@ class Transport:
             return reached
         connection = self._connect(address)
         connection.sock = reached
-        if address.scheme == "https" and not address.ssh:
+        if address.scheme == "https" and not isinstance(reached, ssl.SSLSocket):
             connection.sock = tls_handshake(self._current_tls(), reached, address.host)
         return connection
-
-    def open_socket(self) -> socket.socket:
-        """Return a new connection to the first agent that accepts one, or raise NoAgent."""
-        failures: list[tuple[Address, Exception]] = []
-        for address, reached in self._reach(is_new=True):
-            try:
-                connection: socket.socket = self._connection_for(address, reached).sock
-            except OSError as error:
-                failures.append((address, error))
-            else:
-                self._prefer(address)
-                return connection
-        raise self._no_agent(failures)
 
     def _no_agent(self, failures: list[tuple[Address, Exception]]) -> NoAgent:
         """Return a NoAgent error that lists the most recent failure for each address."""
@@ -431,16 +427,12 @@ class Transport:
 def dial_agents(
     addresses: Sequence[Address], tls: Callable[[], ssl.SSLContext], timeout_s: float
 ) -> DialResult:
-    """Connect to the first address that accepts. Through ssh, this includes the TLS handshake."""
+    """Connect to the first address that accepts. If any uses ssh, this includes the handshake."""
     if not any(address.ssh for address in addresses):
         return dial([(address.host, address.port) for address in addresses], timeout_s)
-    from cube.client.ssh import parse_destination
-    from cube.client.ssh_dialling import Route, dial_any
+    from cube.client.ssh_dialling import dial_any
 
-    routes: list[Route] = [
-        parse_destination(at.ssh) if at.ssh else (at.host, at.port) for at in addresses
-    ]
-    return dial_any(routes, tls(), timeout_s)
+    return dial_any(addresses, functools.partial(tls_handshake, tls()), timeout_s)
 
 
 def _with_scheme(address: Address, credentials: Credentials) -> Address:

@@ -1,14 +1,17 @@
-"""Runs sshd on loopback as an SFTP server for backup tests. Requires root."""
+"""Run sshd on loopback, as an SFTP server or as a host to log in to. Requires root."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import shlex
+import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.harness import wait_for
@@ -37,25 +40,115 @@ class SftpServer:
         return f"SSH_PRIVATE_KEY={private}\nSSH_HOST_KEY=[127.0.0.1]:{self.port} {public}"
 
 
-@contextlib.contextmanager
-def sftp_server(home: Path) -> Iterator[SftpServer]:
+def make_keys(home: Path) -> None:
+    """Create the keys `host`, `client` and `stranger`."""
     if not SSHD.exists():
         pytest.skip("needs openssh-server")
     for name in ("host", "client", "stranger"):
         subprocess.run(
             ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / name], check=True
         )
+
+
+@dataclass(frozen=True)
+class Sshd:
+    process: subprocess.Popen[bytes]
+    port: int
+    log: Path
+
+    def sessions(self) -> list[psutil.Process]:
+        """Return the processes that serve the open connections."""
+        return psutil.Process(self.process.pid).children(recursive=True)
+
+    def drop_connections(self) -> None:
+        for session in self.sessions():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                session.kill()
+
+    def logins(self) -> int:
+        return self.log.read_text().count("Accepted publickey")
+
+
+@contextlib.contextmanager
+def _sshd(home: Path, settings: str, through: Sequence[str] = ()) -> Iterator[Sshd]:
     Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
-    port, log = free_ports(1)[0], home / "sshd.log"
-    (home / "sshd_config").write_text(
-        f"ListenAddress 127.0.0.1:{port}\nHostKey {home}/host\nPidFile none\n"
-        f"AuthorizedKeysFile {home}/client.pub\nStrictModes no\nUsePAM yes\n"
-        "AuthenticationMethods publickey\nSubsystem sftp internal-sftp\nForceCommand internal-sftp\n"
+    port = free_ports(1)[0]
+    config, log = home / f"sshd-{port}.conf", home / f"sshd-{port}.log"
+    config.write_text(
+        f"ListenAddress 127.0.0.1:{port}\nHostKey {home}/host\nPidFile none\nStrictModes no\n"
+        f"AuthenticationMethods publickey\n{settings}"
     )
     log.touch()
-    with subprocess.Popen([SSHD, "-D", "-f", home / "sshd_config", "-E", log]) as process:
+    with subprocess.Popen([*through, SSHD, "-D", "-f", config, "-E", log]) as process:
+        server = Sshd(process, port, log)
         try:
             wait_for("sshd listens", lambda: "Server listening" in log.read_text())
-            yield SftpServer(home, port)
+            yield server
         finally:
+            server.drop_connections()
             process.kill()
+
+
+@contextlib.contextmanager
+def sftp_server(home: Path) -> Iterator[SftpServer]:
+    make_keys(home)
+    settings = (
+        f"AuthorizedKeysFile {home}/client.pub\nUsePAM yes\n"
+        "Subsystem sftp internal-sftp\nForceCommand internal-sftp\n"
+    )
+    with _sshd(home, settings) as server:
+        yield SftpServer(home, server.port)
+
+
+_ACCOUNTS = """\
+root:*:0:0::/:/bin/sh
+sshd:*:100:65534::/run/sshd:/usr/sbin/nologin
+admin:*:61001:65534::/:/bin/sh
+guest:*:61002:65534::/:/bin/sh
+tunnel:*:61003:65534::/:/usr/sbin/nologin
+"""
+_OVERLAYS = """
+for top in etc usr/local/bin; do
+  mount -t overlay overlay -o "lowerdir=$0/$top:/$top" "/$top" || exit
+done
+exec "$@"
+"""
+
+
+@contextlib.contextmanager
+def login_host(
+    home: Path, name: str, files: Mapping[str, str], settings: str = ""
+) -> Iterator[Sshd]:
+    """Run an sshd that accepts the key `client` from `make_keys`, and yield it.
+
+    Its accounts are `root`, `admin` (with sudo), `guest` (without) and `tunnel` (without a shell).
+    Only its sessions see them, and `files`, which lie in etc/ or usr/local/bin/.
+    """
+    own = {
+        "etc/passwd": _ACCOUNTS,
+        "etc/ssh/client.pub": (home / "client.pub").read_text(),
+        "etc/sudoers": "Defaults secure_path=/usr/bin:/bin\nadmin ALL=(ALL) NOPASSWD: ALL\n",
+    }
+    (home / name / "usr/local/bin").mkdir(parents=True)
+    for path, text in (own | dict(files)).items():
+        file = home / name / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        file.chmod(0o755 if path.startswith("usr/") else 0o644)
+    through = ("unshare", "-m", "sh", "-c", _OVERLAYS, str(home / name))
+    with _sshd(home, f"AuthorizedKeysFile /etc/ssh/client.pub\n{settings}", through) as server:
+        yield server
+
+
+def ssh_wrapper(directory: Path, config: str) -> None:
+    """Write a program named ssh that uses `config` in place of the user's own configuration.
+
+    Put `directory` first on PATH. ssh finds ~/.ssh through /etc/passwd, so HOME has no effect. Each
+    command line is appended to the file `calls`.
+    """
+    (directory / "config").write_text(config)
+    place = shlex.quote(str(directory))
+    (directory / "ssh").write_text(
+        f'#!/bin/sh\necho "$*" >>{place}/calls\nexec {shutil.which("ssh")} -F {place}/config "$@"\n'
+    )
+    (directory / "ssh").chmod(0o755)

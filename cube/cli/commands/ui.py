@@ -17,9 +17,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import click
 
 from cube.cli.context import Settings, command
+from cube.cli.exits import clean
 from cube.cli.output import note, out
 from cube.client.client import Client
+from cube.client.dashboard_port import DashboardPort
 from cube.client.registry_port import is_trusted
+from cube.client.transport import Address
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
 
@@ -33,11 +36,41 @@ def ui(settings: Settings, is_printed: bool) -> None:
     """Open the dashboard and sign in.
 
     The dashboard opens in your browser. If there is none, a one-time sign-in URL is printed
-    instead.
+    instead. After `cube login ssh://…`, the dashboard works for as long as this command runs.
     """
     client = settings.client
     code = _sign_in_code(settings, client)
     address = client.address  # only the agent that issued the code can redeem it
+    if not address.ssh:
+        _show(settings, address, code, is_printed=is_printed)
+        return
+    with DashboardPort(client.addresses, _ErrorNotes()) as port:
+        server = threading.Thread(target=port.serve_forever, daemon=True)
+        server.start()
+        try:
+            settings.remember()
+            _show(settings, Address("https", "127.0.0.1", port.port), code, is_printed=is_printed)
+            sys.stdout.flush()
+            note(f"forwarding the dashboard through {address}; Ctrl-C ends it")
+            server.join()
+        finally:
+            port.shutdown()
+
+
+class _ErrorNotes:
+    """A callback that prints each error once, although the dashboard keeps retrying."""
+
+    def __init__(self) -> None:
+        self._last = ""
+
+    def __call__(self, error: str) -> None:
+        if error != self._last:
+            self._last = error
+            note(clean(f"cannot reach the cluster: {error}"))
+
+
+def _show(settings: Settings, address: Address, code: SignInCode, *, is_printed: bool) -> None:
+    """Open the dashboard at `address` in a browser, or else print its URL."""
     page = f"{address}/ui/"
     url = f"{page}#{FRAGMENT}={code.code}" if code.code else page
     if settings.output == "json":

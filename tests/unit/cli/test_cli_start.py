@@ -24,6 +24,7 @@ HEAVY = {
     "cryptography",
     "re2",
     "rich",
+    "cube.client.ssh",
 }
 MODULES = """
 import sys, json

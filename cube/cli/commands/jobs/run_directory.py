@@ -35,6 +35,8 @@ def run_here(client: Client, job: bytes) -> tuple[bytes, str]:
         cwd = ""
     if not cwd or cwd.startswith(_KERNEL_DIRECTORIES):
         why = ""
+    elif client.address.ssh:
+        why = f"; {cwd} may not exist on the nodes"
     elif not all(is_loopback(host) for host, _ in addresses):
         why = f"; {cwd} may not exist on other nodes"
     elif not _may_read(cwd, {port for _, port in addresses}):

@@ -12,14 +12,17 @@ import pytest
 
 from cube.cli.commands.jobs import run_directory
 from cube.cli.commands.jobs.run_directory import run_here
+from cube.client.client import Client
 from tests.fakes.client import FakeClient
 
 PROCESS = b'{"name": "x", "groups": {"main": {"driver": "process"}}}'
 CONTAINER = b'{"name": "x", "groups": {"main": {"driver": "docker"}}}'
 
 
-def nodes(*addresses: str) -> FakeClient:
-    return FakeClient(nodes=[SimpleNamespace(http_address=address) for address in addresses])
+def nodes(*addresses: str, through: str = "") -> FakeClient:
+    client = FakeClient(nodes=[SimpleNamespace(http_address=address) for address in addresses])
+    Client.__init__(client, [through or addresses[0]])
+    return client
 
 
 LOCAL = nodes("127.0.0.1:7700", "[::1]:7710")
@@ -90,3 +93,11 @@ def test_owner_of_a_listening_port_is_detected() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert run_directory._listener_uids({server.getsockname()[1]}) == {os.geteuid()}
     assert run_directory._listener_uids(set()) == set()
+
+
+def test_process_job_behind_ssh_does_not_use_the_current_directory(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listening(monkeypatch, 1000)
+    job, _ = run_here(nodes("127.0.0.1:7700", through="ssh://root@web"), PROCESS)
+    assert directory_of(job) is None
