@@ -15,6 +15,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import IO
@@ -40,6 +41,7 @@ _USER = re.compile(r"\w[\w.@+-]*", re.ASCII)
 _HOST = re.compile(r"\w[\w.+-]*", re.ASCII)
 _NEEDS_ANSWER = re.compile("Permission denied|Host key verification failed|Too many authentication")
 _PROXY_FAILED = re.compile("UNKNOWN port 65535|exchange_identification")
+_terminal = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -256,7 +258,8 @@ def connect(destination: Destination) -> None:
 
 def connect_asking(destination: Destination) -> None:
     """Open the shared connection with ssh on the terminal. Raise SshFailed on failure."""
-    done = _call(destination, (), ("exit",), asks=True)
+    with _terminal:
+        done = _call(destination, (), ("exit",), asks=True)
     if done.returncode == EXIT_SSH:
         raise failure_of(destination, done.stderr)
 

@@ -33,7 +33,6 @@ _RELAY = (
     "bash -c 'exec 3<>/dev/tcp/{host}/{port} || exit {refused}; "
     "{{ cat >&3 && kill $$; }} <&0 2>/dev/null & exec cat <&3'"
 )
-_terminal = threading.Lock()
 
 # Begins TLS on a connection to a host, and returns the socket to use once the agent has responded.
 Greet = Callable[[socket.socket, str], socket.socket]
@@ -73,8 +72,7 @@ def dial_any(routes: Sequence[Route], greet: Greet, timeout_s: float) -> DialRes
     for number, error in sorted(result.failures.items()):
         if isinstance(error, SshFailed) and error.needs_answer:
             try:
-                with _terminal:
-                    ssh.connect_asking(ssh.parse_destination(routes[number].ssh))
+                ssh.connect_asking(ssh.parse_destination(routes[number].ssh))
                 connection = reach(number)
             except OSError as again:
                 failures[number] = again
@@ -152,6 +150,8 @@ def _open(destination: ssh.Destination, greet: Greet, timeout_s: float) -> socke
     except _SshEnded as ended:
         if ended.code == EXIT_REFUSED:
             raise SshFailed(SSH_NO_AGENT) from None
+        if ended.code == 0:
+            raise ConnectionResetError("the connection was closed") from None
         raise SshFailed(_not_forwarded(forward[1], ended.message)) from None
     except ssl.SSLCertVerificationError:
         raise
