@@ -54,6 +54,8 @@ from cube.ports.driver import Driver
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
 from cube.statemachine.divergence import REPLACED_STATE_FILE
+from cube.trust.adapters import port_tests
+from cube.trust.joining.call_back import CallBackService
 from cube.trust.joining.record import NodeRecord
 from cube.volumes.core.transfer import FIRST_BYTE
 
@@ -162,6 +164,11 @@ class Agent:
     async def _listen(self, exit_stack: AsyncExitStack) -> None:
         """Start the API, so that peers can find this node and clients can see why it is not ready."""
         base = self.base
+        call_backs = CallBackService(
+            me=base.me,
+            screen=base.trust.enrolment.screen,
+            test=functools.partial(port_tests.silent_ports, own=base.config.bind.address),
+        )
         peers = PeerRequestHandler(
             cluster=base.cluster,
             bootstrap_view=self._joining.bootstrap_view,
@@ -170,6 +177,7 @@ class Agent:
             seal_shared=self._joining.seal_shared,
             digests=self._states.digests,
             take_key=self._keys.take,
+            call_backs=None if base.config.insecure else call_backs,
         )
         api = Api(
             cluster=base.cluster,
@@ -191,8 +199,13 @@ class Agent:
         )
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server
-        transfers = {FIRST_BYTE: self._volumes.transfers.admit}
-        web = ApiServer(app, base.config.bind, tls, other_protocols=transfers)
+        others = {
+            FIRST_BYTE: self._volumes.transfers.admit,
+            port_tests.FIRST_BYTE: self._joining.answers.admit,
+        }
+        web = ApiServer(
+            app, base.config.bind, tls, also_at=base.config.users_address, other_protocols=others
+        )
         exit_stack.push_async_callback(web.close)
         await web.open()
         exit_stack.push_async_callback(self._registry.close)

@@ -43,6 +43,7 @@ class Base:
         bind = config.bind
         self.config = config
         self.advertise = bind.advertise or bind.address
+        self.local_address = config.local_address or self.advertise
         self.data_dir = Path(config.node.data_dir)
         self.disk = FileDisk(self.data_dir)
         raft_address = join_address(self.advertise, bind.raft)

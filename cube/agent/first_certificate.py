@@ -7,10 +7,13 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from cube.agent.addresses import cluster_ports
 from cube.agent.base import Base
+from cube.agent.runtime.fatal_errors import Ended
 from cube.host import entropy
 from cube.model.errors import BadConfig, ConfigError, Unavailable
 from cube.model.ids import ClusterId
+from cube.model.parsing.addresses import with_host
 from cube.model.security.trust import (
     SHARED_SECRET_CHARS_MAX,
     SHARED_SECRET_CHARS_MIN,
@@ -21,10 +24,12 @@ from cube.model.security.trust import (
 )
 from cube.ports.cluster import BootstrapView
 from cube.ports.trust import RefusalCode
+from cube.trust.adapters import port_tests
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.adapters.http_join import HttpJoin
 from cube.trust.adapters.tls import CERTIFICATE
 from cube.trust.joining.bootstrap import make_trust
+from cube.trust.joining.call_back import CallBack, Unreachable
 from cube.trust.joining.certificates import Enrolment
 
 RETRY_S = 1.0
@@ -44,6 +49,7 @@ class FirstCertificate:
         self._base = base
         self._config = base.config
         self._shared_secret = _read_shared_secret(base.config.cluster.secret_file)
+        self.answers = port_tests.Answers(entropy.secret(NONCE_BYTES))
 
     def make_trust(self, cluster_id: ClusterId) -> JoinToken:
         """Create a new cluster's CA and keys in the data directory, and return the join token."""
@@ -68,7 +74,8 @@ class FirstCertificate:
         """Obtain a certificate from the cluster at `addresses`.
 
         `fingerprint` identifies the cluster's CA, if it was learned through the shared secret.
-        Raise Unavailable if the cluster permanently rejects this node.
+        Raise Unavailable if the cluster permanently rejects this node or cannot reach it, and
+        AddressLearned if it reaches the node at another address.
         """
         if self._base.trust.has_certificate and not self._can_enrol:
             return  # an earlier attempt already obtained a certificate
@@ -79,10 +86,16 @@ class FirstCertificate:
             remote=HttpJoin(is_insecure=self._config.insecure),
             certificates=self._base.trust.certificates,
             on_obstacle=self._base.readiness.not_ready,
+            check=self._make_call_back().check,
         )
         if enrolment.is_done(token):
             return
-        refusal = await enrolment.run(addresses, token, self._base.node_id, self._base.trust.names)
+        base, bind = self._base, self._config.bind
+        try:
+            with self.answers.listening(bind.address, bind.raft, bind.gossip):
+                refusal = await enrolment.run(addresses, token, base.node_id, base.trust.names)
+        except Unreachable as error:
+            raise Ended(str(error), error.why, error.hint) from None
         if refusal is None:
             return
         why = refusal.message
@@ -92,6 +105,16 @@ class FirstCertificate:
                 "join-token` on a node of the cluster, and start this agent with CUBE_JOIN_TOKEN"
             )
         raise Unavailable(f"the cluster does not let this node in: {why}")
+
+    def _make_call_back(self) -> CallBack:
+        return CallBack(
+            me=self._base.me,
+            nonce=self.answers.nonce,
+            may_learn="advertise" not in self._config.given_addresses,
+            ports=cluster_ports(self._config),
+            remote=HttpJoin(),
+            accepts=port_tests.accepts,
+        )
 
     def _is_shared(self, token: JoinToken | None) -> bool:
         """Return True if the token was derived from the shared secret."""
@@ -150,7 +173,10 @@ class FirstCertificate:
         """
         assert self._shared_secret is not None, "bootstrap_expect goes with a secret file"
         nonce = entropy.secret(NONCE_BYTES).hex()
-        view = await HttpJoin().bootstrap(address, self._shared_secret, nonce)
+        # Behind NAT, a host may be unable to reach its own advertised address.
+        is_own = address == self._base.me.http_address
+        at = with_host(address, self._base.local_address) if is_own else address
+        view = await HttpJoin().bootstrap(at, self._shared_secret, nonce)
         if view.cluster_id is not None and not view.ca_fingerprint:
             raise Unavailable(f"{address} is still creating its cluster")
         return view

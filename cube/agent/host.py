@@ -49,6 +49,7 @@ class NodeHost:
             id=me.node_id,
             name=self.name,
             advertise=base.advertise,
+            local=base.local_address if base.config.is_behind_nat else "",
             public=bind.public,
             http_address=me.http_address,
             raft_address=me.raft_address,

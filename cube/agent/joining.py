@@ -49,6 +49,7 @@ class Joining:
         self._trust = base.trust
         self._certificate = FirstCertificate(base)
         self.seal_shared = self._certificate.seal_shared
+        self.answers = self._certificate.answers
         self._joiner = Joiner(
             records=base.records,
             remote=remote,
@@ -77,6 +78,9 @@ class Joining:
         record = self._records.now
         if record.raft_address != self._base.me.raft_address:
             record = await self._move(record)
+        addresses_now = (self._config.is_behind_nat, self._config.bind.public)
+        if (record.is_behind_nat, record.public) != addresses_now:
+            record = self._records.update(is_behind_nat=addresses_now[0], public=addresses_now[1])
         if record.cluster_id is not None:
             self._check_mode(record)
             check_cluster(self._trust.open(), record.cluster_id)

@@ -58,17 +58,20 @@ class ApiServer:
         tls: ssl.SSLContext | None,
         *,
         takes_any_port: bool = False,
+        also_at: str = "",
         other_protocols: Mapping[bytes, Admit] | None = None,
     ) -> None:
         """Configure the server, which uses plain HTTP if `tls` is None.
 
         With `takes_any_port`, the server falls back to a free port if the configured port is in
-        use. `other_protocols` share the port, and are recognised by a connection's first byte.
+        use. `also_at` is a second address to listen on. `other_protocols` share the port, and are
+        recognised by a connection's first byte.
         """
         self._runner = web.AppRunner(
             app, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT_S
         )
         self._bind = bind
+        self._also_at = also_at
         self._tls = tls
         self._takes_any_port = takes_any_port
         self._other_protocols = other_protocols or {}
@@ -101,6 +104,12 @@ class ApiServer:
             # port, only one of them can bind it.
             with contextlib.suppress(OSError):
                 self._acceptors.append(self._listen(LOOPBACK, port))
+        if self._also_at:
+            try:
+                self._acceptors.append(self._listen(self._also_at, port))
+            except OSError as error:
+                where = join_address(self._also_at, port)
+                _log.warning("public_port_not_opened address=%s error=%s", where, error.strerror)
 
     @property
     def port(self) -> int:

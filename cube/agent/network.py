@@ -58,12 +58,12 @@ class NodeNetworking:
             base.disk,
             interface=wanted.interface,
             port=wanted.port,
-            address=base.advertise,
+            address=base.local_address,
             owner=str(base.data_dir.absolute()),
             mtu=wanted.mtu,
         )
         tunnel_ports = () if wanted.enabled is Switch.OFF else (wanted.port, INBOUND_PORT)
-        self.held = HeldPorts(base.advertise, tunnel_ports=tunnel_ports)
+        self.held = HeldPorts(base.local_address, tunnel_ports=tunnel_ports)
         self._loop = NetworkLoop(
             node_id=base.node_id,
             network=self._network,

@@ -270,6 +270,7 @@ class Node:
             cluster_id=ClusterId(self._record.cluster_id or ""),
             node_id=self.id,
             advertise=bind.advertise or bind.address,
+            local=self._config.local_address,
             drivers=sorted(outside.drivers),
             leased_from_ms=outside.leased_from_ms,
         )

@@ -14,8 +14,17 @@ from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import LEARNERS_MAX, Log, Progress, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
-from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
+from cube.ports.trust import (
+    CallBackReport,
+    CallBackRequest,
+    EnrolGrant,
+    EnrolRefusal,
+    EnrolRequest,
+    RefusalCode,
+    bootstrap_purpose,
+)
 from cube.statemachine.divergence import Judged, StateDigest
+from cube.trust.joining.call_back import CallBackService
 from cube.trust.joining.certificates import EnrolmentService
 
 
@@ -35,12 +44,13 @@ class PeerRequestHandler:
         seal_shared: Callable[[str, bytes], bytes] | None,
         digests: StateDigests,
         take_key: Callable[[bytes], None],
+        call_backs: CallBackService | None = None,
     ) -> None:
         """Create the handler.
 
         `seal_shared(purpose, secret)` encrypts data for hosts that have the same secret file. Pass
         None if this host has no secret file. `take_key` accepts a new cluster key from another node
-        (see CaRotations.take).
+        (see CaRotations.take). `call_backs` is None if hosts join without a token.
         """
         self._cluster = cluster
         self._bootstrap_view = bootstrap_view
@@ -49,6 +59,7 @@ class PeerRequestHandler:
         self._seal_shared = seal_shared
         self._digests = digests
         self._take_key = take_key
+        self._call_backs = call_backs
 
     def _log_as_leader(self) -> Log:
         log = self._cluster.node.log
@@ -183,6 +194,11 @@ class PeerRequestHandler:
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
         return await self._enrolment.enrol(host, request)
+
+    async def call_back(self, host: str, request: CallBackRequest) -> CallBackReport | EnrolRefusal:
+        if self._call_backs is None:
+            return EnrolRefusal(RefusalCode.INVALID, "this cluster runs with --insecure")
+        return await self._call_backs.call_back(host, request)
 
     def take_cluster_key(self, key: bytes) -> None:
         try:

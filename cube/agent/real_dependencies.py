@@ -39,7 +39,8 @@ from cube.worker.adapters.prober import SocketProber
 def make_access(base: Base) -> Access:
     """Return the API's access settings, including the host names that it accepts."""
     config, trust = base.config, base.trust
-    host_names = (config.bind.address, base.advertise, base.me.name, socket.gethostname())
+    addresses = (config.bind.address, base.advertise, config.bind.public or base.advertise)
+    host_names = (*addresses, base.me.name, socket.gethostname())
     return Access(
         tokens=not config.insecure,
         node_of=trust.node_of,

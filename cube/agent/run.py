@@ -12,7 +12,13 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from cube.agent.addresses import SystemHost, read_saved_address, resolve_addresses
+from cube.agent.addresses import (
+    SystemHost,
+    nat_notice,
+    read_saved_addresses,
+    resolve_addresses,
+    with_learned_address,
+)
 from cube.agent.agent import Agent
 from cube.agent.drivers import TASKS_DIRECTORY, process_driver_notice
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
@@ -34,10 +40,11 @@ from cube.host.service_manager import ServiceManager
 from cube.host.shutdown import is_host_shutting_down
 from cube.model.diagnostics.rootless import WITHOUT_ROOT
 from cube.model.errors import BadConfig, BadPacket, TooOld, Unavailable
-from cube.model.parsing.addresses import is_loopback, join_address
+from cube.model.parsing.addresses import is_loopback, join_address, with_host
 from cube.model.paths import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.security.join_tokens import join_command
 from cube.model.security.trust import format_join_token
+from cube.trust.joining.call_back import AddressLearned
 from cube.trust.joining.record import RECORD
 from cube.volumes.shutdown import SHUTDOWN_S_MAX
 
@@ -63,7 +70,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
             os.environ.pop(name, None)
     try:
         config = resolve_addresses(
-            loaded, read_saved_address(Path(loaded.node.data_dir)), SystemHost()
+            loaded, read_saved_addresses(Path(loaded.node.data_dir)), SystemHost()
         )
     # restarting the agent may help, because a host that is still booting may not have its address
     # yet
@@ -98,9 +105,8 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     faulthandler.enable()  # dump every thread's stack when the watchdog aborts the process
     use_short_switch_interval()
     try:
-        asyncio.run(
-            _serve(config, files_before, manager, ConfigReloader(config_file, flags, loaded))
-        )
+        reload = ConfigReloader(config_file, flags, loaded)
+        asyncio.run(_serve(loaded, config, files_before, manager, reload))
     except KeyboardInterrupt:
         return 0
     except BadConfig as error:
@@ -217,10 +223,37 @@ class ConfigReloader:
 
 
 async def _serve(
-    config: Config, task_files_max: int, manager: ServiceManager, reload: ConfigReloader
+    loaded: Config,
+    config: Config,
+    task_files_max: int,
+    manager: ServiceManager,
+    reload: ConfigReloader,
 ) -> None:
-    agent = Agent(config, task_files_max=task_files_max)
+    """Run an agent, and replace it once if its cluster reaches it at another address."""
     stop, restart = asyncio.Event(), asyncio.Event()
+
+    async def run_agent(config: Config) -> None:
+        agent = Agent(config, task_files_max=task_files_max)
+        await _run_agent(agent, config, manager, reload, stop, restart)
+
+    learned = ""
+    try:
+        await run_agent(config)
+    except* AddressLearned as group:
+        learned = str(_leaf_exceptions(group)[0])
+    if learned:
+        _log.info("address_learned advertise=%s instead_of=%s", learned, config.bind.advertise)
+        await run_agent(with_learned_address(loaded, learned, SystemHost()))
+
+
+async def _run_agent(
+    agent: Agent,
+    config: Config,
+    manager: ServiceManager,
+    reload: ConfigReloader,
+    stop: asyncio.Event,
+    restart: asyncio.Event,
+) -> None:
     loop = asyncio.get_running_loop()
     # after Ctrl-C, the agent is not expected to restart
     loop.add_signal_handler(signal.SIGINT, stop.set)
@@ -277,12 +310,14 @@ def _announce(config: Config, agent: Agent) -> None:
     scheme = "http" if config.insecure else "https"
     lines = [
         f"Cube agent {agent.name} is ready.",
-        f"  API and dashboard  {scheme}://{agent.http_address}/ui/",
+        f"  API and dashboard  {scheme}://{with_host(agent.http_address, config.bind.public)}/ui/",
         f"  data directory     {config.node.data_dir}",
         *_next_node_lines(config, agent),
     ]
     if notice := process_driver_notice(config, is_root=is_root()):
         lines.insert(3, f"  process jobs       {notice}")
+    if config.is_behind_nat:
+        lines.insert(3, f"  behind NAT         {nat_notice(config)}")
     if not is_root():
         first, *others = WITHOUT_ROOT
         lines += [f"  without root       {first}", *(f"{'':21}{line}" for line in others)]
@@ -345,8 +380,9 @@ def _cli_export_lines(config: Config, agent: Agent) -> list[str]:
     variables = []
     if config.node.data_dir != default_data_dir(os.environ, is_root=is_root()):
         variables.append(f"CUBE_DATA_DIR={os.path.abspath(config.node.data_dir)}")
-    if agent.http_address != join_address("127.0.0.1", HTTP_PORT):
-        variables.append(f"CUBE_ADDR={agent.http_address}")
+    address = with_host(agent.http_address, config.local_address if config.is_behind_nat else "")
+    if address != join_address("127.0.0.1", HTTP_PORT):
+        variables.append(f"CUBE_ADDR={address}")
     return [f"  another terminal   export {' '.join(variables)}"] if variables else []
 
 

@@ -43,12 +43,14 @@ class NodeSites:
 
     def loops(self, node: Node) -> Loops:
         base, propose = self._base, node.proposer.propose
+        own = [base.advertise] if base.config.is_behind_nat else []
+        own += filter(None, [base.config.bind.public])
         means = CertificateDependencies(
             states=base.feed,
             propose=propose,
             secrets=base.values,
             authority=AcmeAuthority(),
-            names=HttpNameChecker(),
+            names=HttpNameChecker(own=own, local=base.local_address),
             now_ms=node.leader_clock.now_ms,
             clock=base.clock,
             new_token=entropy.new_id,

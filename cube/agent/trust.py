@@ -267,8 +267,8 @@ class NodeTrust:
 def host_names(config: Config) -> tuple[str, ...]:
     """Return the host names and addresses at which HTTPS clients can reach this node."""
     bind = config.bind
-    own = [bind.advertise or bind.address, bind.address, "127.0.0.1", "localhost"]
-    own += [config.node.name, socket.gethostname(), "::1"]
+    own = [bind.advertise or bind.address, bind.public, config.local_address, bind.address]
+    own += ["127.0.0.1", "localhost", config.node.name, socket.gethostname(), "::1"]
     valid = [name for name in own if _NAME.fullmatch(name) and name not in ("0.0.0.0", "::")]
     return tuple(dict.fromkeys(valid))[:NAMES_MAX]
 

@@ -259,7 +259,11 @@ class Api:
         self.nodes_by_member = Derived(nodes_by_member)
         self.nodes_at = NodesAt(cluster.state)
         self.pages = NodePages(
-            cluster.state, self.nodes_at, self.scheme, self.now_ms, tokens=access.tokens
+            cluster.state,
+            NodesAt(cluster.state, with_public=True),
+            self.scheme,
+            self.now_ms,
+            tokens=access.tokens,
         )
         self.shares = Shares(
             dict.fromkeys(Lane, settings.streams_max)

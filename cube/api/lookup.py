@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Mapping
 
@@ -47,15 +48,18 @@ def nodes_by_member(nodes: Mapping[NodeId, Node]) -> dict[str, Node]:
 class NodesAt:
     """A lookup from an API address (`host:port`) to the nodes registered at it in the state."""
 
-    def __init__(self, state: Callable[[], ClusterState]) -> None:
+    def __init__(self, state: Callable[[], ClusterState], *, with_public: bool = False) -> None:
+        """Create the lookup. `with_public` adds the addresses at which users reach the nodes."""
         self._state = state
-        self._known = Derived(_by_http_address)
+        self._known = Derived(functools.partial(_by_http_address, with_public=with_public))
 
     def __call__(self, address: str) -> frozenset[NodeId]:
         return self._known.of(self._state().nodes).get(address, frozenset())
 
 
-def _by_http_address(nodes: Mapping[NodeId, Node]) -> dict[str, frozenset[NodeId]]:
+def _by_http_address(
+    nodes: Mapping[NodeId, Node], *, with_public: bool
+) -> dict[str, frozenset[NodeId]]:
     """Map each lowercased API address to node ids.
 
     An address can have several ids, because a node that lost its disk may have been replaced by a
@@ -63,8 +67,9 @@ def _by_http_address(nodes: Mapping[NodeId, Node]) -> dict[str, frozenset[NodeId
     """
     found: dict[str, frozenset[NodeId]] = {}
     for node_id, node in nodes.items():
-        address = node.facts.http_address.lower()
-        found[address] = found.get(address, frozenset()) | {node_id}
+        public = node.facts.public_http_address if with_public else node.facts.http_address
+        for address in {node.facts.http_address.lower(), public.lower()}:
+            found[address] = found.get(address, frozenset()) | {node_id}
     return found
 
 

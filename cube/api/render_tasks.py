@@ -65,7 +65,9 @@ def task_view(
         image=(group.image or None) if group is not None else None,
         image_digest=task.image_digest or None,
         handle=task.handle or None,
-        address=task.address or (None if node is None else node.facts.advertise),
+        address=(task.address or None)
+        if node is None
+        else node.facts.public or task.address or node.facts.advertise,
         ip=task_ip(task, node, range_),
         ports={
             port.name: TaskPortView(

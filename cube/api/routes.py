@@ -415,6 +415,7 @@ _PEERS = (
     # their own proof of authenticity.
     _route("GET", "/v1/internal/bootstrap", _OPEN, _PEER, internal.bootstrap, "nonce"),
     _route("GET", "/v1/internal/ca", _OPEN, _PEER, internal.ca),
+    _route("POST", "/v1/internal/call-back", _OPEN, _PEER, internal.call_back),
     _route("POST", "/v1/internal/enrol", _OPEN, _PEER, internal.enrol),
 )  # fmt: skip
 

@@ -19,7 +19,7 @@ from cube.client.contexts import ADDRESSES_MAX, Context, Contexts
 from cube.client.credentials import Credentials, find
 from cube.client.errors import ClientError
 from cube.client.transport import parse_address
-from cube.model.parsing.addresses import is_loopback, join_address
+from cube.model.parsing.addresses import is_loopback, join_address, with_host
 
 if TYPE_CHECKING:
     from cube.client.client import Client
@@ -152,12 +152,16 @@ def with_nodes(context: Context, client: Client) -> Context:
         return context
     is_local = is_loopback(_host_and_port(typed)[0])
     nodes = sorted(client.nodes(), key=lambda node: (node.role == "learner", node.name))
+    nodes = [node for node in nodes if node.status != "left"]
+    advertised = [node.http_address for node in nodes]
+    public = [with_host(node.http_address, node.public) for node in nodes]
+    # A user who typed an address that is not public is on the nodes' own network.
+    private = {*map(_host_and_port, advertised)} - {*map(_host_and_port, public)}
     others = [
-        f"{client.address.scheme}://{node.http_address}"
-        for node in nodes
-        if node.status != "left"
-        and _host_and_port(node.http_address) != _host_and_port(typed)
-        and (is_local or not is_loopback(_host_and_port(node.http_address)[0]))
+        f"{client.address.scheme}://{address}"
+        for address in (advertised if is_local or _host_and_port(typed) in private else public)
+        if _host_and_port(address) != _host_and_port(typed)
+        and (is_local or not is_loopback(_host_and_port(address)[0]))
     ]
     kept = [address for address in context.addresses if address == typed or is_ssh(address)]
     return msgspec.structs.replace(context, addresses=(*kept, *others[: ADDRESSES_MAX - 1]))

@@ -201,7 +201,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
     docker = _docker(section("drivers.docker"))
     process = _process(section("drivers.process"))
     bind = section("bind")
-    finds_address = not any(bind.raw(key) for key in ("address", "advertise"))
+    given_addresses = frozenset(key for key in ("address", "advertise", "public") if bind.raw(key))
     config = Config(
         node=_node(section("node"), layers["node.reserved"], labels),
         bind=_bind(bind, insecure),
@@ -218,7 +218,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         backup=_backup(section("backup")),
         telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
-        finds_address=finds_address,
+        given_addresses=given_addresses,
         ignored_keys=tuple(ignored_keys),
     )
     drivers.close({"exec": "process", "containers": "docker"})

@@ -241,10 +241,10 @@ class TelemetrySection(msgspec.Struct, frozen=True, kw_only=True):
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's complete configuration.
 
-    Three fields have no key in the file. `insecure` can be set only by a flag, so that it cannot be
-    left in a file by accident. `finds_address` is True if no bind or advertise address was given,
-    in which case the agent detects an address. `ignored_keys` lists the obsolete keys that the user
-    set, in their original spelling.
+    The fields after the sections have no key in the file. `insecure` can be set only by a flag, so
+    that it cannot be left in a file by accident. `given_addresses` names the addresses in [bind]
+    that the user set. `ignored_keys` lists the obsolete keys that the user set, in their original
+    spelling. The remaining fields are filled in by cube.agent.addresses.
     """
 
     node: NodeSection = NodeSection()
@@ -262,5 +262,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     backup: BackupSection = BackupSection()
     telemetry: TelemetrySection = TelemetrySection()
     insecure: bool = False
-    finds_address: bool = True
+    given_addresses: frozenset[str] = frozenset()
     ignored_keys: tuple[str, ...] = ()
+    # the host's own IP address at which connections to `bind.advertise` arrive
+    local_address: str = ""
+    is_behind_nat: bool = False  # True if no interface has the advertised address
+    # the host's own IP address at which users arrive, if the API must listen there too
+    users_address: str = ""
+
+    @property
+    def finds_address(self) -> bool:
+        """Return True if the agent must detect an address, because the user gave none."""
+        return self.given_addresses <= {"public"}

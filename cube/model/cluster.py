@@ -27,6 +27,7 @@ from cube.model.network.ingress import IngressSettings
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
+from cube.model.parsing.addresses import with_host
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
@@ -127,6 +128,11 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     def public_host(self) -> str:
         """Return the address at which users reach the node."""
         return self.public or self.advertise
+
+    @property
+    def public_http_address(self) -> str:
+        """Return the host:port at which users reach the node's API."""
+        return with_host(self.http_address, self.public)
 
     @property
     def member(self) -> str:

@@ -25,7 +25,7 @@ class LaunchPort(msgspec.Struct, frozen=True):
     host: int
     target: int
     protocol: Protocol
-    address: str  # the node's advertise address, or 0.0.0.0 or :: for all interfaces
+    address: str  # the node's local address, or 0.0.0.0 or :: for all interfaces
     count: int = 1  # the number of consecutive ports that are mapped
 
 

@@ -41,7 +41,7 @@ from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint
-from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
+from cube.ports.trust import CallBackReport, CallBackRequest, EnrolGrant, EnrolRefusal, EnrolRequest
 from cube.statemachine.divergence import Judged, StateDigest
 
 
@@ -563,6 +563,10 @@ class Peers(Protocol):
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
         """Issue a certificate to a new node. `host` is the request's source address."""
+        ...
+
+    async def call_back(self, host: str, request: CallBackRequest) -> CallBackReport | EnrolRefusal:
+        """Test the ports of a host that is about to join. `host` is the request's source address."""
         ...
 
     def take_cluster_key(self, key: bytes) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 
@@ -55,6 +55,43 @@ class EnrolRefusal(msgspec.Struct, frozen=True):
     def is_final(self) -> bool:
         """Return True if retrying would not help."""
         return self.code not in (RefusalCode.LIMITED, RefusalCode.NOT_READY)
+
+
+Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+
+
+class AgentPorts(msgspec.Struct, frozen=True):
+    """The address and ports at which other nodes connect to an agent."""
+
+    host: Annotated[str, msgspec.Meta(min_length=1, max_length=253)]
+    http: Port
+    raft: Port
+    gossip: Port
+
+
+class CallBackRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A new node's request to be called at `at`, where each port answers with `nonce`.
+
+    `secret` comes from the join token, which this request does not use up.
+    """
+
+    node_id: NodeId
+    secret: bytes
+    at: AgentPorts
+    nonce: Annotated[bytes, msgspec.Meta(min_length=1, max_length=64)]
+
+    def __repr__(self) -> str:
+        return f"CallBackRequest({self.node_id})"
+
+
+class CallBackReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of calling a new node back. Ports are written like `7700/tcp`."""
+
+    caller: str  # the name of the node that called
+    caller_at: AgentPorts
+    silent: tuple[str, ...]  # the ports that did not answer at the requested address
+    source: str = ""  # the address that the request came from, if it was tried too
+    silent_at_source: tuple[str, ...] = ()
 
 
 def bootstrap_purpose(nonce: str) -> str:

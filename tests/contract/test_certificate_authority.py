@@ -321,6 +321,16 @@ async def test_domain_check_passes_only_if_domain_serves_expected_acme_challenge
     assert not silent.leads_here and not silent.is_answered
 
 
+async def test_domain_check_reaches_the_nodes_own_public_address_at_its_local_one() -> None:
+    site = Site({"token": "answer"}.get, "127.0.0.3", free_port())
+    try:
+        for own, leads_here in ((["127.0.0.1"], True), (["127.0.0.2"], False)):
+            checker = HttpNameChecker(site.port, own=[*own, "::1"], local="127.0.0.3")
+            assert (await checker.check("localhost", "token", "answer")).leads_here is leads_here
+    finally:
+        site.close()
+
+
 async def test_stolen_account_is_deactivated_and_stolen_certificate_revoked(rig: Rig) -> None:
     first = FakeOrderHost(rig)
     old = await place_order(rig, first)

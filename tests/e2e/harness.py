@@ -261,6 +261,9 @@ class AgentCluster(abc.ABC, Generic[N]):
     def _is_listed_as_ready(self, item: Json) -> bool:
         return bool(item["status"] == "ready")
 
+    def _address_arguments(self, node: N) -> list[str]:
+        return ["--bind", node.host] if self.is_secure else ["--insecure"]
+
     def start(self, node: N, *join: Node, arguments: Sequence[str] = ()) -> N:
         """Start the node's agent process without waiting for it to become ready."""
         assert node.process is None
@@ -268,7 +271,7 @@ class AgentCluster(abc.ABC, Generic[N]):
         command += ["--data-dir", str(node.directory), "--name", node.name]
         command += ["--http", str(node.http), "--raft", str(node.raft)]
         command += ["--gossip", str(node.gossip), *arguments]
-        command += ["--bind", node.host] if self.is_secure else ["--insecure"]
+        command += self._address_arguments(node)
         for other in join:
             command += ["--join", other.address]
         environment = os.environ | self._default_environment(node)

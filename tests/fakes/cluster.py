@@ -44,7 +44,7 @@ from cube.ports.cluster import (
 )
 from cube.ports.log import LogStatus, Progress, RaftRole, Voter
 from cube.ports.session import Session
-from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
+from cube.ports.trust import CallBackRequest, EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.statemachine.divergence import Judged, StateDigest
 from tests.fakes.failures import FakeFailures
 from tests.fakes.sessions import FakeSession
@@ -459,6 +459,9 @@ class FakePeers:
 
     def take_cluster_key(self, key: bytes) -> None:
         raise Unavailable("no rotation")
+
+    async def call_back(self, host: str, request: CallBackRequest) -> EnrolRefusal:
+        return EnrolRefusal(RefusalCode.WRONG_SECRET, "no")
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
         return EnrolRefusal(RefusalCode.WRONG_SECRET, "no")

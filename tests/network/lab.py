@@ -208,7 +208,6 @@ class Cluster:
             number=number,
             transport=self.transport,
             mtu=MTU,
-            address=self.hosts[number],
             ready_since_ms=self.ready_since_ms.get(number, 0),
             peers=tuple(peers),
             down_hosts=tuple(

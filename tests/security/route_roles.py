@@ -13,6 +13,7 @@ GET /v1/readyz
 GET /.well-known/acme-challenge/{token}
 GET /v1/internal/bootstrap
 GET /v1/internal/ca
+POST /v1/internal/call-back
 POST /v1/internal/enrol
 GET /
 GET /ui

@@ -17,7 +17,7 @@ from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest, LogRequest
 from cube.ports.log import LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
-from cube.ports.trust import EnrolRefusal, EnrolRequest
+from cube.ports.trust import CallBackRequest, EnrolRefusal, EnrolRequest
 from cube.statemachine.divergence import Judged, StateDigest
 
 _NONCE = re.compile(r"[0-9a-f]{32}")
@@ -182,6 +182,12 @@ async def ca(call: Call) -> web.Response:
 async def enrol(call: Call) -> web.Response:
     request, _ = await read_json(call, EnrolRequest)
     answer = await call.api.peers.enrol(call.request.remote or "unknown", request)
+    return call.json(answer, 403 if isinstance(answer, EnrolRefusal) else 200)
+
+
+async def call_back(call: Call) -> web.Response:
+    request, _ = await read_json(call, CallBackRequest)
+    answer = await call.api.peers.call_back(call.request.remote or "", request)
     return call.json(answer, 403 if isinstance(answer, EnrolRefusal) else 200)
 
 

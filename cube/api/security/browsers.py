@@ -128,11 +128,12 @@ class NodePages:
         """Return up to PAGE_NODES_MAX failover URLs for this node's pages, like `https://10.0.0.2:7700`."""
         nodes = sorted(self._state().nodes.values(), key=lambda node: node.name)
         origins = [
-            f"{self._scheme}://{node.facts.http_address}"
+            f"{self._scheme}://{address}"
             for node in nodes
+            for address in dict.fromkeys((node.facts.public_http_address, node.facts.http_address))
             if node.id != here
             and node.status not in (NodeStatus.DOWN, NodeStatus.LEFT)
-            and _NAMEABLE.fullmatch(node.facts.http_address)
+            and _NAMEABLE.fullmatch(address)
         ]
         # Sample evenly, because nodes with similar names may be in the same server room.
         return tuple(origins[:: max(1, math.ceil(len(origins) / PAGE_NODES_MAX))])

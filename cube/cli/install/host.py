@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cube.agent.addresses import SystemHost, read_saved_address, resolve_addresses
+from cube.agent.addresses import SystemHost, read_saved_addresses, resolve_addresses
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.install.systemd import BOOTED
 from cube.config import Config, build
@@ -95,7 +95,7 @@ def place(config: Config) -> Config:
     """
     with _reporting_config_errors():
         return resolve_addresses(
-            config, read_saved_address(Path(config.node.data_dir)), SystemHost()
+            config, read_saved_addresses(Path(config.node.data_dir)), SystemHost()
         )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cube.agent.addresses import SystemHost
+from cube.agent.addresses import SystemHost, nat_notice
 from cube.agent.drivers import runs_processes
 from cube.agent.runtime.watchdog import is_ready
 from cube.cli.conceal import conceal_join_token
@@ -102,6 +102,7 @@ def install(
     has_changed = write(CONFIG, text, 0o644) | write(UNIT, unit(settings), 0o644)
     ready = _start(before, has_changed=has_changed)
     _remove_join_token()  # the node has joined and no longer needs the token
+    config = place(read_config(text))  # the node may have learned its address from the cluster
     _warn_of_firewalld(config)
     _warn_of_missing_tools(config)
     _print_summary(config, ready, has_changed=has_changed or not before.is_active)
@@ -200,10 +201,13 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
 
 def _print_summary(config: Config, ready: str, *, has_changed: bool) -> None:
     advertise = config.bind.advertise
+    public = config.bind.public or advertise
     out(ready if has_changed else f"nothing changed; {ready}")
     out(f"  service            {NAME}: systemctl status {NAME}, journalctl -u {NAME}")
     out(f"  configuration      {CONFIG}")
-    out(f"  API and dashboard  https://{join_address(advertise, config.bind.http)}/ui/")
+    out(f"  API and dashboard  https://{join_address(public, config.bind.http)}/ui/")
+    if config.is_behind_nat:
+        out(f"  behind NAT         {nat_notice(config)}")
     if is_loopback(advertise):
         host_address = SystemHost().address() or "ADDRESS"
         out("  other hosts        cannot reach this node; to let them join:")

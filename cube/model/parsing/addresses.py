@@ -10,6 +10,10 @@ import ipaddress
 from cube.model.units import whole_number
 
 PORT_MAX = 65_535
+# Private address ranges (RFC 1918, RFC 4193).
+_PRIVATE = tuple(
+    map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
+)
 
 
 def is_host_ipv4(text: str) -> bool:
@@ -35,6 +39,12 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if address is None else address.is_loopback
 
 
+def is_private(host: str) -> bool:
+    """Return True if the host is an address in a range that is reserved for private networks."""
+    address = _ip(host)
+    return address is not None and any(address in network for network in _PRIVATE)
+
+
 def is_unspecified(host: str) -> bool:
     """Return True if the host is a wildcard address, valid for listening but not connecting."""
     address = _ip(host)
@@ -52,6 +62,12 @@ def join_address(host: str, port: int) -> str:
     """Format an address such as `10.0.0.1:7700` or `[::1]:7700`. `host` may be bracketed."""
     bare = host.removeprefix("[").removesuffix("]")
     return f"[{bare}]:{port}" if ":" in bare else f"{bare}:{port}"
+
+
+def with_host(address: str, host: str) -> str:
+    """Return `host` with the port of `address`, or `address` itself if `host` is empty."""
+    port = whole_number(address.rpartition(":")[2], 5)
+    return join_address(host, port) if host and port else address
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -122,7 +122,7 @@ def _everywhere(
     missing = sorted(
         node.name for node, has_port in zip(ready, is_open, strict=True) if not has_port
     )
-    return url(port.address or first.facts.advertise, port.publish, port), tuple(missing)
+    return url(port.address or first.facts.public_host, port.publish, port), tuple(missing)
 
 
 def _where_tasks_run(
@@ -145,7 +145,8 @@ def _where_tasks_run(
             is_local = is_loopback(task_port.address)
             if task.number and not is_local and name not in public_ports_of(state, task):
                 continue
-            address_url = url(task_port.address or task.address, task_port.host, port)
+            public = node.facts.public if node else ""
+            address_url = url(task_port.address or public or task.address, task_port.host, port)
             is_only_host = hosts == {task.address}
             node_name = "" if node is None or is_only_host else node.name
             addresses.setdefault(

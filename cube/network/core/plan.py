@@ -150,7 +150,6 @@ class Planner:
             number=me.number,
             transport=settings.transport,
             mtu=me.facts.mesh.mtu,
-            address=me.facts.advertise,
             ready_since_ms=me.status_at_ms if me.status is NodeStatus.READY else 0,
             peers=peers_of(state.nodes.values(), me),
             agent_ports=self._agent_ports[1],
@@ -296,6 +295,8 @@ def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
                 address, port = split_address(at)
                 if not is_loopback(address):
                     found.add(AgentPort(address, protocol, port, is_here))
+                if facts.local:  # hosts behind NAT may also share a private network
+                    found.add(AgentPort(facts.local, protocol, port, is_here))
     return tuple(sorted(found))
 
 

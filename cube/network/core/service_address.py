@@ -138,7 +138,7 @@ def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, 
             f"{_not_in_network_message(node)}, and {service_name} has no port of the host: write "
             "host = NUMBER"
         )
-    return port.address or node.facts.advertise, service.host
+    return port.address or node.facts.local_host, service.host
 
 
 def _not_in_network_message(node: Node) -> str:

@@ -204,7 +204,6 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     transport: Transport
     mtu: int
-    address: str = ""  # the address that this node advertises to other nodes
     ready_since_ms: int = 0  # 0 while this node is not ready
     peers: tuple[Peer, ...] = ()
     down_hosts: tuple[DownHost, ...] = ()

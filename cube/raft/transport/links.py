@@ -6,6 +6,7 @@ peer and is used only for receiving.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import socket
@@ -343,6 +344,9 @@ class Inbound:
         stream = self.stream
         if stream is None:
             assert self._owner.tls is not None
+            with contextlib.suppress(BlockingIOError):
+                if not self.sock.recv(1, socket.MSG_PEEK):
+                    return False  # a joining host has tested the port, which is no refusal
             stream = TlsStream(self.sock, self._owner.tls.server, is_server=True)
             self.stream = stream
         if self._is_handshaking:

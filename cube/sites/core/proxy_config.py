@@ -175,7 +175,7 @@ def _upstreams(state: ClusterState, node: Node | None, job: Job, target: Target)
         port = ports.pop() if len(ports) == 1 else 0
     if is_in_mesh and target.is_whole_group and port and (number := job.addresses.get(name, 0)):
         return (f"{service_address(state.settings.network.range, number)}:{port}",)
-    found = {_task_upstream(state, task, own, is_in_mesh) for task, own in target.serving}
+    found = {_task_upstream(state, node, task, own) for task, own in target.serving}
     return tuple(sorted(found - {""}))
 
 
@@ -183,9 +183,10 @@ def _image_ports(state: ClusterState, job: Job, name: str) -> set[int]:
     return {task.image_port for task in state.tasks_of_job(job.id) if task.group == name} - {0}
 
 
-def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: bool) -> str:
+def _task_upstream(state: ClusterState, node: Node | None, task: Task, port_name: str) -> str:
     """Return host:port for a task's port, or "" if it has none. No name means the image's port."""
     range_, task_node = state.settings.network.range, state.nodes.get(task.node_id)
+    is_in_mesh = node is not None and in_mesh(state.settings, node)
     if not port_name and task_node is not None and is_in_mesh and task.number and task.image_port:
         return f"{task_address(range_, task_node.number, task.number)}:{task.image_port}"
     port = next((candidate for candidate in task.ports if candidate.name == port_name), None)
@@ -196,7 +197,10 @@ def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: 
         return f"{task_address(range_, task_node.number, task.number)}:{port.target}"
     if port.address:
         return ""
-    return join_address(gateway(range_, task_node.number) if is_direct else task.address, port.host)
+    if is_direct:
+        return join_address(gateway(range_, task_node.number), port.host)
+    is_here = node is not None and node.facts.advertise == task.address
+    return join_address(task_node.facts.local_host if is_here else task.address, port.host)
 
 
 # The Caddy configuration

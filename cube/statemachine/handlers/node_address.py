@@ -35,6 +35,13 @@ def change_address(draft: Draft, node: Node, address: str) -> None:
             _move_task(draft, task, address)
 
 
+def rebind_tasks(draft: Draft, node: Node) -> None:
+    """Restart the tasks that are bound to the former local address of a node behind NAT."""
+    for task in draft.tasks_of_node(node.id):
+        if not task.released and _is_bound(draft, task):
+            _move_task(draft, task, task.address)
+
+
 def _port_holders(draft: Draft, task: Task, address: str) -> set[TaskId]:
     """Return the ids of the tasks that use any of this task's host ports at `address`."""
     keys = [port_key(port.host, port.protocol) for port in task.ports]

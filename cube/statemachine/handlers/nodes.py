@@ -25,7 +25,7 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation
 from cube.statemachine.handlers.join_tokens import note_arrival
 from cube.statemachine.handlers.network import node_number
-from cube.statemachine.handlers.node_address import change_address
+from cube.statemachine.handlers.node_address import change_address, rebind_tasks
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
 from cube.statemachine.handlers.volume_operations import (
@@ -91,6 +91,8 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
             draft.announce_node(known, "state_copy", message)
         if facts.advertise != node.facts.advertise:
             change_address(draft, node, facts.advertise)
+        elif node.facts.local and facts.local_host != node.facts.local:
+            rebind_tasks(draft, node)
         return NodeRegistered(node.id, name)
     return NodeRegistered(node.id, node.name)
 

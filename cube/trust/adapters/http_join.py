@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -12,7 +13,14 @@ from cube.model.errors import BadPacket, Unavailable
 from cube.model.parsing.addresses import split_address
 from cube.model.security.trust import shared_envelope_key
 from cube.ports.cluster import BootstrapView
-from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
+from cube.ports.trust import (
+    CallBackReport,
+    CallBackRequest,
+    EnrolGrant,
+    EnrolRefusal,
+    EnrolRequest,
+    bootstrap_purpose,
+)
 from cube.trust.adapters.envelope import open_envelope
 from cube.trust.adapters.tls import ca_only_context, unverified_context
 
@@ -24,6 +32,10 @@ CA_PATH = "/v1/internal/ca"  # GET returns the CA certificate as PEM, without au
 BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed BootstrapView
 # POST with an EnrolRequest returns 200 with an EnrolGrant, or 403 with an EnrolRefusal
 ENROL_PATH = "/v1/internal/enrol"
+# POST with a CallBackRequest returns 200 with a CallBackReport, or 403 with an EnrolRefusal
+CALL_BACK_PATH = "/v1/internal/call-back"
+
+T = TypeVar("T")
 
 
 class HttpJoin:
@@ -70,15 +82,15 @@ class HttpJoin:
     ) -> EnrolGrant | EnrolRefusal:
         data = msgspec.json.encode(request)
         status, body = await self._call("POST", address, ENROL_PATH, data, ca_only_context(ca_pem))
-        try:
-            if status == 200:
-                return msgspec.json.decode(body, type=EnrolGrant)
-            if status == 403:
-                return msgspec.json.decode(body, type=EnrolRefusal)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
-            # Drop the original exception, because it might quote a key.
-            raise Unavailable(f"{address} is not a Cube agent of this release") from None
-        raise Unavailable(f"{address} answered {status}")
+        return _answer_or_refusal(address, status, body, EnrolGrant)
+
+    async def call_back(
+        self, address: str, ca_pem: str, request: CallBackRequest
+    ) -> CallBackReport | EnrolRefusal | None:
+        """Ask a node of this CA to call back. Return None if its release cannot."""
+        data, context = msgspec.json.encode(request), ca_only_context(ca_pem)
+        status, body = await self._call("POST", address, CALL_BACK_PATH, data, context)
+        return None if status == 404 else _answer_or_refusal(address, status, body, CallBackReport)
 
     async def _call(
         self, method: str, address: str, path: str, data: bytes, context: ssl.SSLContext
@@ -103,3 +115,15 @@ class HttpJoin:
             raise Unavailable(f"no response from {address} within {CALL_TIMEOUT_S}s") from error
         except (aiohttp.ClientError, ssl.SSLError, OSError, ValueError) as error:
             raise Unavailable(f"cannot reach {address}: {error}") from error
+
+
+def _answer_or_refusal(address: str, status: int, body: bytes, kind: type[T]) -> T | EnrolRefusal:
+    try:
+        if status == 200:
+            return msgspec.json.decode(body, type=kind)
+        if status == 403:
+            return msgspec.json.decode(body, type=EnrolRefusal)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        # Drop the original exception, because it might quote a key.
+        raise Unavailable(f"{address} is not a Cube agent of this release") from None
+    raise Unavailable(f"{address} answered {status}")

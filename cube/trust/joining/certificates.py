@@ -10,12 +10,13 @@ import asyncio
 import hmac
 import logging
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.parsing.addresses import is_private
 from cube.model.paths import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
 from cube.model.security.trust import (
     CertificateIdentity,
@@ -50,6 +51,9 @@ RENEW_CHECK_INTERVAL_S = 10.0
 RENEW_RETRY_S = 60.0  # delay after a failed renewal; renewal starts 45 days before expiry
 # the node id must fit in the header of a gossip packet
 _NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")
+_PRIVATE_HINT = (
+    "if that host is behind NAT, start its agent with --advertise and its public address"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -93,7 +97,9 @@ class EnrolmentService:
         Return a rejection if the request is not accepted. `host` is the address that the request
         came from.
         """
-        refusal = await self._refusal(host, request)
+        refusal = await self._refusal(host, request.secret, request.node_id)
+        if refusal is None and len(request.names) > NAMES_MAX:
+            refusal = EnrolRefusal(RefusalCode.INVALID, "too many names")
         if (
             refusal is None and self._admission is not None
         ):  # Count the use last, so that a rejected request does not use up the token.
@@ -104,6 +110,14 @@ class EnrolmentService:
                 _log.info("node_enrolled node=%s host=%s", request.node_id, host)
                 return EnrolGrant(certificate_pem=answer, keys=self._keyring.known)
             refusal = answer
+        return self._logged(refusal, host, request.node_id)
+
+    async def screen(self, host: str, secret: bytes, node_id: NodeId) -> EnrolRefusal | None:
+        """Return the reason why enrol() would reject this node, without using up its token."""
+        refusal = await self._refusal(host, secret, node_id)
+        return None if refusal is None else self._logged(refusal, host, node_id)
+
+    def _logged(self, refusal: EnrolRefusal, host: str, node_id: NodeId) -> EnrolRefusal:
         # Rate-limit the log messages, because unauthenticated clients can send many requests.
         count = self._refused.note(self._clock.monotonic_ms())
         if count:
@@ -111,30 +125,30 @@ class EnrolmentService:
             _log.warning(
                 "node_refused count=%d node=%.60r host=%s reason=%s",
                 count,
-                request.node_id,
+                node_id,
                 host,
                 refusal.code,
             )
         return refusal
 
-    async def _refusal(self, host: str, request: EnrolRequest) -> EnrolRefusal | None:
+    async def _refusal(self, host: str, secret: bytes, node_id: NodeId) -> EnrolRefusal | None:
         if not self._state().trust.ca_key_sealed or self._keyring.now is None:
             return EnrolRefusal(RefusalCode.NOT_READY, "this node cannot sign certificates yet")
         if not self._state().trust.admits_nodes:
             return EnrolRefusal(RefusalCode.NOT_READY, "the cluster's CA is being replaced")
         if self._admission is not None:
-            refusal = await self._admission.check(host, request.secret, request.node_id)
+            refusal = await self._admission.check(host, secret, node_id)
             if refusal is not None:
                 return refusal
         state = self._state()
-        if not _NODE_ID.fullmatch(request.node_id) or len(request.names) > NAMES_MAX:
-            return EnrolRefusal(RefusalCode.INVALID, "no id of a node, or too many names")
-        if state.trust.is_removed(request.node_id):
+        if not _NODE_ID.fullmatch(node_id):
+            return EnrolRefusal(RefusalCode.INVALID, "no id of a node")
+        if state.trust.is_removed(node_id):
             return EnrolRefusal(
                 RefusalCode.REMOVED,
                 "this node was removed from the cluster; to join again, it needs an empty data directory",
             )
-        if request.node_id in state.nodes:
+        if node_id in state.nodes:
             # A certificate has already been issued for this node id. A join token must not let
             # anyone impersonate that node.
             return EnrolRefusal(
@@ -177,7 +191,8 @@ class EnrolmentService:
 class Enrolment:
     """The client that obtains a node's first certificate.
 
-    `on_obstacle` receives status messages to show while the node waits.
+    `on_obstacle` receives status messages to show while the node waits. `check(address, ca_pem,
+    secret)` is called before the token is used, and may reject the attempt (see CallBack.check).
     """
 
     def __init__(
@@ -188,7 +203,9 @@ class Enrolment:
         remote: JoinRemote,
         certificates: Certificates,
         on_obstacle: Callable[[str], None],
+        check: Callable[[str, str, bytes], Awaitable[EnrolRefusal | None]] | None = None,
     ) -> None:
+        self._check = check
         self._disk = disk
         self._keyring = keyring
         self._remote = remote
@@ -241,6 +258,7 @@ class Enrolment:
         Return None on success, in which case all files have been saved. Return a rejection on
         failure.
         """
+        ca_pem = ""
         try:
             ca_pem = await self._remote.ca(address)
             if token is not None and not self._matches_token(ca_pem, token):
@@ -249,6 +267,12 @@ class Enrolment:
                 return _not_ready(
                     f"{address} does not belong to the join token's cluster; the token was not sent"
                 )
+            if (
+                token
+                and self._check
+                and (refusal := await self._check(address, ca_pem, token.secret))
+            ):
+                return refusal
             key_pem = self._key()
             request = EnrolRequest(
                 node_id=node_id,
@@ -265,6 +289,8 @@ class Enrolment:
         except BadPacket as error:
             return _not_ready(f"{address} sent an invalid certificate: {error}")
         except Unavailable as error:
+            if not ca_pem and is_private(address.rpartition(":")[0]):
+                return _not_ready(f"{error}; {_PRIVATE_HINT}")
             return _not_ready(str(error))
         self._keyring.take(answer.keys)
         self._disk.replace(CA, ca_pem.encode())

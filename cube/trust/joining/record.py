@@ -38,6 +38,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     lineage: str = ""
     vouches_for: NodeId | None = None
     raft_name: str = ""  # Raft member name; read it through the `member` property
+    is_behind_nat: bool | None = None  # None until an agent has started at this address
+    public: str = ""  # the value of --public at the last start
 
     @property
     def member(self) -> str:
@@ -47,7 +49,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     def at(self, raft_address: str) -> NodeRecord:
         """Return a copy of the record with a new Raft address and the same member name."""
         name = "" if self.member == raft_address else self.member
-        return msgspec.structs.replace(self, raft_address=raft_address, raft_name=name)
+        return msgspec.structs.replace(
+            self, raft_address=raft_address, raft_name=name, is_behind_nat=None
+        )
 
 
 def read_record(disk: Disk) -> NodeRecord | None:

@@ -309,7 +309,7 @@ def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
     """
     assert local.task is not None
     spec = check.spec
-    port, target, address = 0, 0, step.node.advertise
+    port, target, address = 0, 0, step.node.local_host
     if spec.type is not CheckType.EXEC:
         found = next((p for p in local.task.ports if p.name == spec.port), None)
         if found is not None:

@@ -49,6 +49,12 @@ class LocalNode(msgspec.Struct, frozen=True):
     node_id: NodeId
     name: str
     advertise: str
+    local: str = ""
+
+    @property
+    def local_host(self) -> str:
+        """Return the address to bind and to check ports at. Behind NAT it is not `advertise`."""
+        return self.local or self.advertise
 
 
 def build_launch(
@@ -76,7 +82,7 @@ def build_launch(
                 f"{ref} is missing; run `cube {ref.kind.value} set {ref.name}`, then "
                 "run the job again",
             )
-    ports = launch_ports(task, group, node.advertise)
+    ports = launch_ports(task, group, node.local_host)
     env = {key: value for key, value in group.env.items() if isinstance(value, str)}
     if group.templates:
         env = {key: expand(value, task, node.name) for key, value in env.items()}
@@ -242,7 +248,7 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
     return LaunchNetwork(tuple(dict.fromkeys(names)), group.networks or (task.job,))
 
 
-def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPort, ...]:
+def launch_ports(task: Task, group: GroupSpec, local: str) -> tuple[LaunchPort, ...]:
     """Return the task's ports in the form in which the driver should bind them.
 
     A process listens on its host port. A container listens on the target port, or on the same
@@ -252,7 +258,7 @@ def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPo
     is_process = task.driver == DriverName.PROCESS
     published = {name: port.publish for name, port in group.ports.items() if port.publish}
     ranges = {name: port.exclusive for name, port in group.ports.items() if port.count > 1}
-    everywhere = EVERYWHERE[":" in advertise]
+    everywhere = EVERYWHERE[":" in local]
     return tuple(
         LaunchPort(
             name=port.name,
@@ -260,7 +266,7 @@ def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPo
             target=port.host if is_process or port.target == 0 else port.target,
             protocol=port.protocol,
             address=port.address
-            or (everywhere if published.get(port.name) == port.host else advertise),
+            or (everywhere if published.get(port.name) == port.host else local),
             count=len(span) if (span := ranges.get(port.name)) and span[0] == port.host else 1,
         )
         for port in task.ports
@@ -279,10 +285,13 @@ def cube_env(task: Task, ports: tuple[LaunchPort, ...], node: LocalNode) -> dict
         "CUBE_NODE": node.name,
         "CUBE_FENCE": str(task.fence),
     }
+    # A process listens at this address, whereas a container can only pass it on to others.
+    own = node.local_host if task.driver == DriverName.PROCESS else node.advertise
     for port in ports:
         suffix = port.name.upper().replace("-", "_")
         env[f"CUBE_PORT_{suffix}"] = str(port.target)
         env[f"CUBE_HOST_PORT_{suffix}"] = str(port.host)
-        address = node.advertise if port.address in EVERYWHERE else port.address
+        is_default = port.address in (*EVERYWHERE, node.local_host)
+        address = own if is_default else port.address
         env[f"CUBE_ADDR_{suffix}"] = join_address(address, port.host)
     return env

@@ -67,6 +67,7 @@ class Worker:
         cluster_id: ClusterId,
         node_id: NodeId,
         advertise: str,
+        local: str = "",
         drivers: Sequence[str],
         leased_from_ms: int | None = None,
     ) -> None:
@@ -77,7 +78,7 @@ class Worker:
         heartbeat (see i.Leased).
         """
         self._settings = settings
-        node = LocalNode(cluster_id, node_id, "", advertise)
+        node = LocalNode(cluster_id, node_id, "", advertise, local)
         self._context = StepContext(settings, node, leased_from_ms)
         self._drivers = {name: _DriverRecord() for name in drivers}
         self._tasks: dict[TaskId, LocalTask] = {}

@@ -6,12 +6,14 @@ from typing import Any
 
 import pytest
 
-from cube.agent.addresses import resolve_addresses
-from cube.config import build
+from cube.agent.addresses import SavedAddresses, resolve_addresses, with_learned_address
+from cube.config import Config, build
 from cube.model.errors import BadConfig
 from cube.model.parsing.addresses import is_loopback
 
-NAMES = {"alpha": "10.0.0.1", "beta": "10.0.0.2", "debian": "127.0.1.1"}
+NAMES = {"alpha": "10.0.0.1", "beta": "10.0.0.2", "debian": "127.0.1.1", "far": "203.0.113.9"}
+
+BEHIND_NAT = SavedAddresses("10.99.0.2", is_behind_nat=True)
 
 
 class Host:
@@ -27,6 +29,9 @@ class Host:
     def has(self, address: str) -> bool:
         return is_loopback(address) or address == self.own
 
+    def is_neighbour(self, address: str) -> bool:
+        return address.startswith("10.0.0.")
+
     def address(self) -> str:
         return self.own
 
@@ -34,9 +39,14 @@ class Host:
         return "127.0.0.1" if is_loopback(address) else self.own
 
 
-def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
+def resolved(home: str | SavedAddresses = "", expect: int = 0, **flags: Any) -> Config:
     tree = {"cluster": {"bootstrap_expect": expect, "secret_file": "s"}} if expect else {}
-    bind = resolve_addresses(build(tree, {}, flags), home, Host()).bind
+    saved = SavedAddresses(home) if isinstance(home, str) else home
+    return resolve_addresses(build(tree, {}, flags), saved, Host())
+
+
+def place(**flags: Any) -> tuple[str, str]:
+    bind = resolved(**flags).bind
     return bind.address, bind.advertise
 
 
@@ -54,6 +64,14 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         # the host is behind NAT
         ({"advertise": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),
         ({"advertise": "203.0.113.9", "bind": "10.0.0.2"}, "10.0.0.2", "203.0.113.9"),
+        ({"advertise": "203.0.113.9"}, "0.0.0.0", "203.0.113.9"),
+        ({"advertise": "far"}, "0.0.0.0", "far"),
+        ({"advertise": "10.99.0.2", "home": "10.0.0.2"}, "0.0.0.0", "10.99.0.2"),
+        ({"home": BEHIND_NAT}, "0.0.0.0", "10.99.0.2"),
+        ({"home": BEHIND_NAT, "join": ["alpha"]}, "0.0.0.0", "10.99.0.2"),
+        ({"home": BEHIND_NAT, "bind": "10.0.0.2"}, "10.0.0.2", "10.99.0.2"),
+        ({"home": BEHIND_NAT, "advertise": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
+        ({"public": "203.0.113.9"}, "10.0.0.2", "10.0.0.2"),
         # If the flags are omitted, a node that has already joined keeps its address and performs no
         # DNS lookup.
         ({"home": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
@@ -95,6 +113,14 @@ def test_bind_and_advertise_addresses_are_derived_from_flags_and_host_addresses(
             "10.0.0.7 is not an",
             "--advertise 10.0.0.2",
         ),
+        # The interface of a VPN is not up yet.
+        (
+            {"advertise": "100.64.0.2", "home": SavedAddresses("100.64.0.2", is_behind_nat=False)},
+            "100.64.0.2 is not an",
+            "--bind 0.0.0.0",
+        ),
+        ({"bind": "203.0.113.9"}, "203.0.113.9 is not an", "--advertise 10.0.0.2"),
+        ({"public": "far", "home": "127.0.0.1"}, "nobody reaches far", "--advertise 10.0.0.2"),
         ({"advertise": "alpha"}, "alpha (10.0.0.1) is not an address", "--advertise 10.0.0.2"),
         ({"advertise": "debian"}, "debian is 127.0.1.1 on this host", "--advertise 10.0.0.2"),
         (
@@ -118,3 +144,37 @@ def test_unreachable_address_configuration_is_rejected_with_a_hint(
     (error,) = caught.value.errors
     assert problem in error.problem
     assert hint in error.hint
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_behind_nat"),
+    [
+        ({"advertise": "10.0.0.2"}, False),
+        ({"advertise": "beta", "bind": "0.0.0.0"}, False),
+        ({"advertise": "203.0.113.9"}, True),
+        ({"advertise": "far", "bind": "0.0.0.0"}, True),
+        ({"advertise": "far", "bind": "10.0.0.2"}, True),
+        ({"home": BEHIND_NAT}, True),
+    ],
+)
+def test_local_address_is_an_ip_address_of_the_host(
+    flags: dict[str, Any], is_behind_nat: bool
+) -> None:
+    config = resolved(**flags)
+    assert (config.local_address, config.is_behind_nat) == ("10.0.0.2", is_behind_nat)
+
+
+@pytest.mark.parametrize(
+    ("flags", "public"),
+    [({}, "old"), ({"public": "far"}, "far"), ({"advertise": "10.0.0.2"}, "")],
+)
+def test_public_address_is_kept_only_by_a_restart_without_addresses(
+    flags: dict[str, Any], public: str
+) -> None:
+    assert resolved(SavedAddresses("10.0.0.2", False, "old"), **flags).bind.public == public
+
+
+def test_learned_address_is_advertised_and_counts_as_given() -> None:
+    config = with_learned_address(build({}, {}, {"join": ["alpha"]}), "10.99.0.2", Host())
+    assert (config.bind.advertise, config.local_address) == ("10.99.0.2", "10.0.0.2")
+    assert "advertise" in config.given_addresses

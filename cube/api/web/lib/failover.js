@@ -8,13 +8,18 @@ export const home = signal(location.origin);
 export const isAway = computed(() => home.value !== location.origin);
 let others = [];
 let search = null;
+let isInside = false; // the page was opened at an address that only the nodes' own network may reach
 
 // Return the node's origin, or "" if its address is invalid. Nodes can report any address.
-export function originOf({ http_address: address }) {
-  const url = `${location.protocol}//${address}`;
+export function originOf({ http_address: address, public: host }) {
+  const outside = host ? address.replace(/^.*:/, host.includes(":") ? `[${host}]:` : `${host}:`) : address;
+  const url = `${location.protocol}//${isInside ? address : outside}`;
   return URL.canParse(url) ? new URL(url).origin : "";
 }
-export const know = (nodes) => (others = nodes.filter((node) => node.status !== "down").map(originOf).filter(Boolean));
+export function know(nodes) {
+  isInside = nodes.some((node) => node.http_address === location.host && node.public !== location.hostname);
+  others = nodes.filter((node) => node.status !== "down").map(originOf).filter(Boolean);
+}
 
 const isReady = async (origin) => {
   const answer = await fetch(`${origin}/v1/readyz`, { signal: AbortSignal.timeout(ASK_MS) });

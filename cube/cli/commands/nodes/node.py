@@ -12,6 +12,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
+from cube.model.parsing.addresses import with_host
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
@@ -107,6 +108,8 @@ def node_show(settings: Settings, name: str) -> None:
         raw(client.read_raw(f"/v1/nodes/{view.id}"))
         return
     print_nodes(settings, [view])
+    if with_host(view.http_address, view.public) != view.http_address:
+        out(f"  public address: {clean(view.public)}")
     for driver, info in sorted(view.drivers.items()):
         facts = " ".join(f"{k}={clean(v)}" for k, v in sorted(info.attributes.items()))
         out(f"  {driver}: {'healthy' if info.healthy else clean(info.reason)}  {facts}".rstrip())

@@ -65,7 +65,7 @@ class LinuxNetwork:
     """A node's task network on a Linux host.
 
     `interface` is the prefix of all interface names, and `port` is the tunnel's UDP port. If `mtu`
-    is 0, the MTU is derived from the link to other nodes. `address` is the node's advertise
+    is 0, the MTU is derived from the link to other nodes. `address` is the node's local
     address. `owner` is the path of the data directory. No other running node on this host has that
     path, but a node that replaces this one inherits it.
     """
@@ -228,7 +228,7 @@ class LinuxNetwork:
             macs = self._mac_addresses(wanted)
             self._names = names
             resolved = _resolved(wanted)
-            own = host.ip_of(wanted.address)
+            own = host.ip_of(self._address)
             process_address = own if host.is_local(own) else gateway(wanted.range, wanted.number)
             topology_changed = is_full_apply or _topology(before) != _topology(wanted)
             if topology_changed:

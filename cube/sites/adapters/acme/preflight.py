@@ -6,7 +6,9 @@ This implements `NameChecker` from cube.sites.core.acme_interface.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
+from collections.abc import Sequence
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
@@ -24,29 +26,47 @@ _TIMEOUT_S = NAME_CHECK_TIMEOUT_S - 5
 class HttpNameChecker:
     """A checker that fetches an ACME challenge over HTTP. Only tests use a port other than 80."""
 
-    def __init__(self, port: int = PORT) -> None:
+    def __init__(self, port: int = PORT, *, own: Sequence[str] = (), local: str = "") -> None:
+        """Create the checker.
+
+        Requests to the addresses or names in `own` go to `local` instead, because many routers do
+        not let a host reach its own public address.
+        """
         self._port = port
+        self._own = own
+        self._local = local
 
     async def check(self, name: str, token: str, answer: str) -> NameCheckResult:
         try:
             async with asyncio.timeout(NAME_CHECK_TIMEOUT_S - _TIMEOUT_S):
                 addresses = await _addresses(name, self._port)
+                own = await self._own_addresses()
         except TimeoutError:
             return NameCheckResult(False, f"no DNS server responded for {name}")
         except (OSError, UnicodeError):
             return NameCheckResult(False, f"{name} has no address; point its DNS record to a node")
-        checks = [self._check_address(name, address, token, answer) for address in addresses]
+        checks = [
+            self._check_address(name, address, address in own, token, answer)
+            for address in addresses
+        ]
         found = await asyncio.gather(*checks)
         failures = [result for result in found if not result.leads_here]
         # Report a wrong response in preference to a missing one, because it is more informative.
         return next((result for result in failures if result.is_answered), (*failures, found[0])[0])
 
+    async def _own_addresses(self) -> set[str]:
+        found: set[str] = set()
+        for name in self._own:
+            with contextlib.suppress(OSError, UnicodeError):
+                found.update(await _addresses(name, self._port))
+        return found
+
     async def _check_address(
-        self, name: str, address: str, token: str, answer: str
+        self, name: str, address: str, is_own: bool, token: str, answer: str
     ) -> NameCheckResult:
         label = name if name == address else f"{name} ({address})"
         connector = aiohttp.TCPConnector(
-            resolver=_PinnedResolver(name, address), ssl=False, limit=1
+            resolver=_PinnedResolver(name, self._local if is_own else address), ssl=False, limit=1
         )
         host = name if self._port == PORT else f"{name}:{self._port}"
         try:

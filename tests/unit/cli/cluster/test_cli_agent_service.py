@@ -212,7 +212,7 @@ def test_systemd_service_uses_a_version_independent_path_to_the_cube_executable(
 
 @pytest.mark.parametrize(
     ("text", "why"),
-    [("[bind]\nhttp = 0\n", "bind.http"), ("[bind]\nadvertise = '192.0.2.9'\n", "--advertise")],
+    [("[bind]\nhttp = 0\n", "bind.http"), ("[bind]\naddress = '192.0.2.9'\n", "--advertise")],
 )
 def test_invalid_agent_config_is_rejected_before_install_writes_anything(
     text: str, why: str

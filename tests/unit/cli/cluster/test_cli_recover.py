@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.agent.addresses import read_saved_address
+from cube.agent.addresses import read_saved_addresses
 from cube.agent.offline.recovery import replayed
 from cube.agent.offline.restore import read_keys
 from cube.model import commands as c
@@ -195,6 +195,6 @@ def test_recover_command_can_change_the_advertised_address(tmp_path: Path) -> No
         done = recover(directory, "--yes", "--advertise", address)
         assert done.code == 0, done.err
         assert f"cube agent --data-dir {directory} --advertise {address}" in done.err
-        assert read_saved_address(directory) == address
+        assert read_saved_addresses(directory).advertise == address
         record = msgspec.json.decode((directory / "node.json").read_bytes(), type=NodeRecord)
         assert record.member == original_address

@@ -571,7 +571,7 @@ def test_scheduling_failure_message_shows_needed_and_available_values_only_if_nu
 
 
 def test_agent_prints_data_directory_as_absolute_path_for_use_in_other_terminals() -> None:
-    config = types.SimpleNamespace(node=types.SimpleNamespace(data_dir="d1"))
+    config = types.SimpleNamespace(node=types.SimpleNamespace(data_dir="d1"), is_behind_nat=False)
     agent = types.SimpleNamespace(http_address="127.0.0.1:7700")
     (hint,) = _cli_export_lines(config, agent)  # type: ignore[arg-type]
     assert hint.endswith(f"export CUBE_DATA_DIR={Path.cwd() / 'd1'}")
