@@ -1,9 +1,10 @@
 """Test hosts that run their own systemd in Linux namespaces.
 
-Each host sees this machine's files through a disposable overlay and uses a network namespace from
-tests.faults.networks. The hosts require root and Debian's systemd, and boot in about a second.
+Each host sees this machine's files, or another system's, through a disposable overlay and uses a
+network namespace from tests.faults.networks. The hosts require root and Debian's systemd, and boot
+in about a second.
 
-The `cube` executable has the same path (`CUBE`) on each host as on this machine.
+On a host with this machine's files, the `cube` executable has the same path (`CUBE`) as here.
 scripts/tools/systemd-hosts starts hosts for interactive use.
 """
 
@@ -17,6 +18,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -54,7 +56,7 @@ exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup bash -c "$SE
 _BOOT_SCRIPT = r"""
 set -e
 mount --make-rprivate /
-mount -t overlay overlay -o "lowerdir=/,upperdir=$D/upper,workdir=$D/work" "$D/root"
+mount -t overlay overlay -o "lowerdir=$LOWER,upperdir=$D/upper,workdir=$D/work" "$D/root"
 cd "$D/root"
 mount -t proc proc proc
 mount -t sysfs sysfs sys
@@ -64,6 +66,8 @@ mount -t tmpfs -o mode=755 tmpfs dev
 for node in null zero full random urandom tty; do
   mknod -m 666 dev/$node c $(stat -c '0x%t 0x%T' /dev/$node)
 done
+cat /proc/sys/kernel/random/uuid > run/boot_id
+mount --bind run/boot_id proc/sys/kernel/random/boot_id
 mkdir -p dev/pts dev/shm dev/net run/lock var/log/journal "$D/journal"
 mknod -m 666 dev/net/tun c 10 200
 ln -s pts/ptmx dev/ptmx
@@ -82,21 +86,31 @@ umount -l .
 exec env -i container=cube PATH="$PATH" /lib/systemd/systemd \
   --unit=multi-user.target --log-target=journal --show-status=no
 """
+# A reboot clears the kernel's network state, but the host's network namespace outlives it.
+_CLEAR_NETWORK = r"""
+nft flush ruleset
+for link in $(ip -brief link | cut -d' ' -f1 | cut -d@ -f1 | grep -vxe lo -e eth0); do
+  ip link del $link
+done
+"""
 
 
 class SystemdHost:
     """A host that runs systemd in the `ip netns` namespace `network`.
 
-    Its files persist across reboots until `close()` is called.
+    It starts with the files in `root`, and its changes persist until `close()` is called. They are
+    in the directory `changes`. The host boots again by itself if its systemd reboots.
     """
 
-    def __init__(self, name: str, network: str) -> None:
-        self.name, self._network = name, network
+    def __init__(self, name: str, network: str, root: Path = Path("/")) -> None:
+        self.name, self._network, self._root = name, network, root
         self._directory = LAYERS / f"cube-test-{os.getpid()}-{name}"
         for part in ("upper", "work", "root", "system"):
             (self._directory / part).mkdir(parents=True)
-        for unit in (*MASKED, *ENGINE_UNITS):
-            (self._directory / "system" / unit).symlink_to("/dev/null")
+        self.changes, self.units = self._directory / "upper", self._directory / "system"
+        for unit in (*MASKED, *(ENGINE_UNITS if root == Path("/") else ())):
+            (self.units / unit).symlink_to("/dev/null")
+        self._power = threading.RLock()
         self._group = _cgroup2_root() / self._directory.name
         self._outer: subprocess.Popen[bytes] | None = None
         self._pid = 0  # PID of the host's systemd, as seen from this machine
@@ -104,14 +118,32 @@ class SystemdHost:
     def boot(self) -> None:
         self._group.mkdir(exist_ok=True)
         self._outer = subprocess.Popen(
-            ["nsenter", f"--net=/run/netns/{self._network}", "--", "bash", "-c", _UNSHARE_SCRIPT],
+            self._in_network(_UNSHARE_SCRIPT),
             stdin=subprocess.DEVNULL,
             env={
                 "PATH": PATH, "D": str(self._directory), "GROUP": str(self._group), "NAME": self.name,
                 "SECOND": _BOOT_SCRIPT, "MACHINE": self.name.encode().hex().rjust(32, "0"),
+                "LOWER": str(self._root),
             },
         )  # fmt: skip
         until(self._has_booted, BOOT_TIMEOUT_S)
+        threading.Thread(target=self._boot_after_reboot, args=[self._outer], daemon=True).start()
+
+    def _boot_after_reboot(self, outer: subprocess.Popen[bytes]) -> None:
+        if outer.wait() != -signal.SIGHUP:  # see "Behavior inside PID namespaces" in reboot(2)
+            return
+        with self._power:
+            if self._outer is outer:
+                self._remove_cgroups()
+                subprocess.run(self._in_network(_CLEAR_NETWORK), capture_output=True, check=False)
+                self.boot()
+
+    def _in_network(self, script: str) -> list[str]:
+        return ["nsenter", f"--net=/run/netns/{self._network}", "--", "bash", "-c", script]
+
+    def path(self, name: str) -> Path:
+        """Return the path at which this machine sees one of the running host's files."""
+        return Path(f"/proc/{self._pid}/root{name}")
 
     def give_program_to_root(self) -> None:
         """Make Cube's files writable only by root, as `cube agent install` requires.
@@ -209,18 +241,22 @@ class SystemdHost:
 
     def power_off(self) -> None:
         """Kill the host abruptly, as a power cut would."""
-        if self._outer is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self._pid or self._outer.pid, signal.SIGKILL)
-            self._outer.wait()
-        self._pid, self._outer = 0, None
+        with self._power:
+            if self._outer is not None and self._outer.poll() is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self._pid or self._outer.pid, signal.SIGKILL)
+                self._outer.wait()
+            self._pid, self._outer = 0, None
 
     def close(self) -> None:
         self.power_off()
+        self._remove_cgroups()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _remove_cgroups(self) -> None:
         for group in sorted(self._group.glob("**/"), reverse=True):
             with contextlib.suppress(OSError):
                 group.rmdir()
-        shutil.rmtree(self._directory, ignore_errors=True)
 
 
 @contextlib.contextmanager
