@@ -22,18 +22,26 @@ from tests.real_hosts.disk import HOSTS_MAX, ROUTER, address_of, mac_of
 
 TIMEOUT_S = 600  # for one command or condition; an emulated host is tens of times slower
 BOOT_TIMEOUT_S = 1800
+HOST_COMMAND_TIMEOUT_S = 3600  # for a whole `cube host` command
 KVM_TRIAL_TIMEOUT_S = 30  # with KVM, a kernel starts in a second or two
 POLL_INTERVAL_S = 3
 MEMORY_MIB = 2048
 MACHINE_OPTIONS = ("-nodefaults", "-machine", "q35", "-cpu", "Nehalem", "-display", "none")
 KERNEL_OPTIONS = (
-    "root=/dev/vda rw console=ttyS0 quiet mitigations=off nokaslr nowatchdog cryptomgr.notests"
+    "root=/dev/vda rw console=ttyS0 quiet mitigations=off nokaslr nowatchdog cryptomgr.notests "
+    "norandmaps init_on_alloc=0"
 )
 SSH_OPTIONS = (
     "StrictHostKeyChecking=no UserKnownHostsFile=/dev/null LogLevel=ERROR BatchMode=yes "
     "KexAlgorithms=curve25519-sha256 ConnectTimeout=60 ServerAliveInterval=30 "
     "ControlMaster=auto ControlPersist=yes"  # a handshake takes seconds, so share one connection
 )
+# ssh finds its configuration in the account's home, whatever $HOME is. These options come first, so
+# they override Cube's, which are too impatient for an emulated host.
+LAPTOP_SSH = """#!/bin/sh
+exec {ssh} -F/dev/null -i{home}/key -oUserKnownHostsFile={home}/known_hosts \\
+  -oKexAlgorithms=curve25519-sha256 -oConnectTimeout=60 -oServerAliveInterval=30 "$@"
+"""
 
 
 class CommandFailed(Exception):
@@ -54,11 +62,11 @@ def eventually(check: Callable[[], object], timeout_s: float = TIMEOUT_S) -> Non
             return
 
 
-def _run(*argv: str | Path, data: bytes = b"") -> str:
+def _run(*argv: str | Path, data: bytes = b"", timeout_s: float = TIMEOUT_S) -> str:
     try:
-        done = subprocess.run(argv, input=data, capture_output=True, timeout=TIMEOUT_S, check=False)
+        done = subprocess.run(argv, input=data, capture_output=True, timeout=timeout_s, check=False)
     except subprocess.TimeoutExpired as error:
-        raise CommandFailed(f"{argv[-1]}: no result after {TIMEOUT_S} s") from error
+        raise CommandFailed(f"{argv[-1]}: no result after {timeout_s} s") from error
     if done.returncode:
         output = (done.stdout + done.stderr).decode(errors="replace")
         raise CommandFailed(f"{argv[-1]}: exit code {done.returncode}: {output}")
@@ -87,8 +95,11 @@ class Lab:
         self.directory = directory
         self.program = program
         self.has_kvm = False  # set by start()
+        self._home = directory / "laptop"
+        # This one is short enough for the sockets of the laptop's shared SSH connections.
+        self._runtime = Path(f"/run/cube-vm-{zlib.crc32(bytes(directory))}")
         self.hosts = [Host(self, number) for number in range(1, HOSTS_MAX + 1)]
-        self._namespace = Path(f"/run/netns/cube-vm-{zlib.crc32(bytes(directory))}")
+        self._namespace = Path("/run/netns", self._runtime.name)
         self.enter = ("nsenter", f"--net={self._namespace}")
 
     def outside(self, *argv: str | Path, data: bytes = b"") -> str:
@@ -96,11 +107,20 @@ class Lab:
         return _run(*self.enter, *argv, data=data)
 
     def cube(self, *arguments: str | Path, data: bytes = b"") -> str:
-        home = self.directory / "laptop"
+        return self.outside(*self._cube_command(), *arguments, data=data)
+
+    def cube_host(self, *arguments: str) -> str:
+        """Run `cube host`, and return its messages, which also go to the file `cube-host.log`."""
+        log = self.directory / "cube-host.log"
+        argv = (*self._cube_command(), "host", *arguments, "--yes", f"--timeout={BOOT_TIMEOUT_S}s")
+        script = ("bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee -a "$0"', log)
+        return _run(*self.enter, *script, *argv, timeout_s=HOST_COMMAND_TIMEOUT_S)
+
+    def _cube_command(self) -> list[str]:
+        home = self._home
         places = (f"HOME={home}", f"CUBE_PROGRAMS={home}/programs", f"CUBE_DATA_DIR={home}/none")
-        return self.outside(
-            "env", "-i", f"PATH={os.defpath}", *places, self.program, *arguments, data=data
-        )
+        variables = (f"PATH={home}:{os.defpath}", f"XDG_RUNTIME_DIR={self._runtime}", *places)
+        return ["env", "-i", *variables, str(self.program)]
 
     def items(self, *arguments: str) -> list[dict[str, Any]]:
         return list(json.loads(self.cube(*arguments, "-o", "json"))["items"])
@@ -112,7 +132,9 @@ class Lab:
 
     def start(self, disk: Path) -> None:
         """Create and boot the hosts that are not running yet."""
-        (self.directory / "laptop").mkdir(parents=True, exist_ok=True)
+        if not self._home.exists():
+            self._set_up_laptop(disk)
+        self._runtime.mkdir(exist_ok=True)
         if not self._namespace.exists():
             _run("ip", "netns", "add", self._namespace.name)
             lines = ["link set lo up", f"link add lan address {mac_of(254)} up type bridge"]
@@ -126,11 +148,20 @@ class Lab:
             host.create(disk)
         self.on_all(Host.boot)
 
+    def _set_up_laptop(self, disk: Path) -> None:
+        self._home.mkdir(parents=True)
+        shutil.copy(disk / "key", self._home)
+        known = "".join(f"{host.address} {(disk / 'host-key').read_text()}" for host in self.hosts)
+        (self._home / "known_hosts").write_text(known)
+        (self._home / "ssh").write_text(LAPTOP_SSH.format(ssh=shutil.which("ssh"), home=self._home))
+        (self._home / "ssh").chmod(0o755)
+
     def destroy(self) -> None:
         self.on_all(Host.unplug)
         if self._namespace.exists():
             _run("ip", "netns", "delete", self._namespace.name)
-        shutil.rmtree(self.directory, ignore_errors=True)
+        for directory in (self.directory, self._runtime):
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 class Host:
@@ -164,22 +195,16 @@ class Host:
         _run("qemu-img", "create", "-fqcow2", "-Fraw", "-broot.img", self._directory / "disk")
 
     def boot(self) -> None:
-        """Turn the host on if it is off, and wait until Docker is running."""
+        """Turn the host on if it is off, and wait until sshd is running."""
         if self._pid() is None:
             self._lab.outside("qemu-system-x86_64", *self._qemu_options())
-        eventually(lambda: self.run("systemctl is-active docker"), BOOT_TIMEOUT_S)
-
-    def shut_down(self) -> None:
-        self.run("systemctl poweroff --no-block")
-        self._wait_until_off()
+        eventually(lambda: self.run("true"), BOOT_TIMEOUT_S)
 
     def unplug(self) -> None:
         """Cut the power. The host loses its page cache, but nothing that it has sent to its disk."""
         if (pid := self._pid()) is not None:
             os.kill(pid, signal.SIGKILL)
-        self._wait_until_off()
 
-    def _wait_until_off(self) -> None:
         def is_off() -> None:
             assert self._pid() is None, f"{self.name} is still running"
 
@@ -210,7 +235,7 @@ class Host:
             ("initrd", here / "initrd"),
             ("append", kernel),
             ("serial", f"file:{here}/console"),
-            ("drive", f"file={here}/disk,if=virtio,cache=writeback"),
+            ("drive", f"file={here}/disk,if=virtio,cache=unsafe"),
             ("device", "virtio-rng-pci"),
             ("netdev", f"tap,id=lan,ifname={self.name},script=no,downscript=no"),
             ("device", f"virtio-net-pci,netdev=lan,romfile=,mac={self._mac}"),

@@ -6,12 +6,12 @@ returns a line that describes what it saw, and can be repeated.
 
 from __future__ import annotations
 
-import hashlib
+import contextlib
 import itertools
 import json
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from string import Template
@@ -19,6 +19,7 @@ from typing import Any
 
 from tests.real_hosts.disk import ROUTER
 from tests.real_hosts.lab import TIMEOUT_S, CommandFailed, Host, Lab, eventually
+from tests.support.debian_server import SUDO_USER
 
 HERE = Path(__file__).parent
 PROGRAM = "/usr/local/bin/cube"
@@ -34,6 +35,12 @@ MAKE_IMAGE = (
     "chroot . /bin/busybox --install -s /bin; "
     f"tar c . | docker import - {IMAGE}"
 )
+START_FIREWALLD = "systemctl is-active firewalld || systemctl enable --now firewalld"
+# firewalld finishes saving even if the command has timed out, so look at its files.
+IS_FIREWALLD_OPEN = (
+    "grep -qs 7703 /etc/firewalld/zones/public.xml && "
+    "grep -qsF cube+ /etc/firewalld/zones/trusted.xml"
+)
 # the ports in the README, and the command in docs/network.md
 OPEN_FIREWALLD = (
     "firewall-cmd --add-port=7700-7702/tcp --add-port=7702-7703/udp; "
@@ -42,28 +49,23 @@ OPEN_FIREWALLD = (
 
 
 def install(lab: Lab) -> str:
-    """Install the agents as the README says, log in from the laptop, and run the job `shop`."""
-    first, _, last = lab.hosts
-
-    def prepare(host: Host) -> None:
-        program = lab.program.read_bytes()
-        if hashlib.sha256(program).hexdigest() in host.run(f"sha256sum {PROGRAM} || true"):
-            return
-        host.put(PROGRAM, program, 0o755)
-        host.put("/etc/systemd/system/cube.service.d/slow.conf", (HERE / "slow.conf").read_bytes())
-        host.run("cube version; systemctl daemon-reload; systemctl try-restart cube || true")
-
-    lab.on_all(prepare)
+    """Make the empty hosts a cluster with `cube host add`, and run the job `shop`."""
+    first, second, last = lab.hosts
+    destinations = (
+        f"root@{first.address}",
+        f"root@{second.address}",
+        f"{SUDO_USER}@{last.address}",
+    )
+    slow = (HERE / "slow.conf").read_bytes()
+    lab.on_all(lambda host: host.put("/etc/systemd/system/cube.service.d/slow.conf", slow))
     last.run(
         "mkdir -p /etc/cube; test -e /etc/cube/cube.toml || cat > /etc/cube/cube.toml",
         b'[drivers.process]\nenabled = "on"\n',
     )
-    _install_agent(first, lambda: f"cube agent install --advertise {first.address}")
-    lab.on_all(partial(_install_agent, command=partial(_join_command, first)))
-    token = first.run("cube token create --role operator")
-    shown = re.findall(r"(?:[0-9a-f]{8} ?){8}", first.run("cube context show"))[0]
-    fingerprint = shown.replace(" ", "")
-    lab.cube("login", first.address, "--yes", "--fingerprint", fingerprint, data=token.encode())
+    if not second.run(f"if {IS_FIREWALLD_OPEN}; then echo open; fi"):
+        _follow_advice_on_firewalld(lab, second, destinations)
+    lab.cube_host("add", *destinations)
+    lab.cube_host("upgrade")  # for hosts that were kept
     eventually(partial(_check_cluster, lab))
     if IMAGE.partition(":")[0] not in lab.cube("image", "ls"):
         first.run(f"{MAKE_IMAGE}; cube image push {IMAGE}")
@@ -72,16 +74,24 @@ def install(lab: Lab) -> str:
     return ", ".join(first.run(f"{versions}; dockerd --version; cube version").splitlines())
 
 
-def _join_command(first: Host) -> str:
-    return str(re.findall(r"CUBE_JOIN_TOKEN=.*", first.run("cube cluster join-token"))[0])
+def _follow_advice_on_firewalld(lab: Lab, host: Host, destinations: Sequence[str]) -> None:
+    """Turn firewalld on, check that `cube host add` refuses, and run the commands that it names."""
+    _keep_trying(START_FIREWALLD, host)
+    try:
+        lab.cube_host("add", *destinations)
+    except CommandFailed as error:
+        refusal = str(error)
+    else:
+        raise AssertionError("cube host add did not notice firewalld")
+    closed = f"{host.address} does not receive TCP 7700, 7701, 7702 and UDP 7702, 7703"
+    assert closed in refusal, refusal
+    lab.on_all(lambda one: one.run(f"test ! -e {PROGRAM}; test ! -e /usr/sbin/dockerd"))
+    commands = re.findall(f"on root@{host.address}: (firewall-cmd .*)", refusal)
+    _keep_trying(f"{IS_FIREWALLD_OPEN} || {{ {'; '.join(commands)}; }}", host)
 
 
-def _install_agent(host: Host, command: Callable[[], str]) -> None:
-    """Install the service unless it exists, and wait until the agent is ready."""
-    if host.run("systemctl is-enabled cube || true") != "enabled":
-        # Under emulation, the command may stop waiting (exit code 8) before the agent is ready.
-        host.run(f"{command()} || test $? = 8")
-    eventually(lambda: host.run("journalctl -u cube -I | grep 'cube.agent.node ready'"))
+def _keep_trying(script: str, host: Host) -> None:
+    eventually(lambda: host.run(script))  # under emulation, D-Bus may time out
 
 
 def _check_cluster(lab: Lab) -> None:
@@ -197,24 +207,19 @@ def _check_limits(lab: Lab, host: Host, kind: str, driver: str, parent: str) -> 
 
 
 def firewalld(lab: Lab) -> str:
-    """Turn firewalld on, and leave it on for the later steps."""
-
-    def run(script: str, host: Host) -> None:
-        eventually(lambda: host.run(script))  # under emulation, D-Bus may time out
-
-    lab.on_all(partial(run, "systemctl is-active firewalld || systemctl enable --now firewalld"))
-    # firewalld finishes saving even if the command has timed out, so look at its files.
-    zones = "/etc/firewalld/zones"
-    is_saved = f"grep -q 7703 {zones}/public.xml && grep -qF cube+ {zones}/trusted.xml"
-    lab.on_all(partial(run, f"{is_saved} || {{ {OPEN_FIREWALLD}; }}"))
+    """Turn firewalld on everywhere, and leave it on for the later steps."""
+    lab.on_all(partial(_keep_trying, START_FIREWALLD))
+    lab.on_all(partial(_keep_trying, f"{IS_FIREWALLD_OPEN} || {{ {OPEN_FIREWALLD}; }}"))
     eventually(partial(_check_all, lab))
     # `firewall-cmd --reload` times out, and `systemctl reload` does not wait. The reload is over
     # when a port that was not saved is gone.
     rules = "nft list table inet firewalld"
-    lab.on_all(partial(run, f"firewall-cmd --add-port=9998/tcp; {rules} | grep 'dport 9998'"))
+    lab.on_all(
+        partial(_keep_trying, f"firewall-cmd --add-port=9998/tcp; {rules} | grep 'dport 9998'")
+    )
     lab.on_all(lambda host: host.run("systemctl reload firewalld"))
     is_reloaded = f"test $({rules} | grep -c 'dport 9998') = 0 && firewall-cmd --state"
-    lab.on_all(partial(run, f"{rules} | grep 7703 && {is_reloaded}"))
+    lab.on_all(partial(_keep_trying, f"{rules} | grep 7703 && {is_reloaded}"))
     eventually(partial(_check_all, lab))
     for host in lab.hosts:
         _check_firewalld_blocks(lab, host)
@@ -259,25 +264,31 @@ def _list_volume(host: Host, container: str) -> str:
 
 
 def reboot(lab: Lab) -> str:
-    """Shut down the host of the volume, and start it again."""
+    """Reboot the host of the volume with `cube host reboot`."""
     host, _ = _database(lab)
-    _restart(lab, [host], Host.shut_down)
-    return f"{host.name} came back with its tasks and data"
+    with _rebooted(lab, [host]):
+        output = lab.cube_host("reboot", host.name)
+    assert "down while its volumes move: shop.db.0" in output, output
+    assert not [node for node in lab.items("node", "ls") if node["draining"]]
+    return f"{host.name} came back, and its volume is on {_database(lab)[0].name}"
 
 
 def power_cut(lab: Lab) -> str:
     """Cut the power of all hosts at once."""
-    _restart(lab, lab.hosts, Host.unplug)
+    with _rebooted(lab, lab.hosts):
+        for host in lab.hosts:
+            host.unplug()
     return "all hosts came back with their tasks and data"
 
 
-def _restart(lab: Lab, hosts: list[Host], turn_off: Callable[[Host], None]) -> None:
+@contextlib.contextmanager
+def _rebooted(lab: Lab, hosts: list[Host]) -> Iterator[None]:
+    """Check that the block turns off or reboots `hosts` and no others, and that all recovers."""
     note, boot_id = _write_note(lab), "cat /proc/sys/kernel/random/boot_id"
-    before = [host.run(boot_id) for host in hosts]
-    for host in hosts:
-        turn_off(host)
+    before = {host: host.run(boot_id) for host in lab.hosts}
+    yield
     lab.on_all(Host.boot)
-    assert not set(before) & {host.run(boot_id) for host in hosts}
+    assert [host for host in lab.hosts if host.run(boot_id) != before[host]] == hosts
     eventually(partial(_check_all, lab, note))
     for host in hosts:
         assert host.run("systemctl show --value -p NRestarts cube") == "0", host.name
