@@ -39,7 +39,7 @@ class BaseImage:
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
-MARIADB, SQLITE = "base/mariadb:10", "base/sqlite:3"
+MARIADB, SQLITE, CADDY = "base/mariadb:10", "base/sqlite:3", "caddy:2"
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
@@ -67,6 +67,7 @@ IMAGES = {
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
     MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
     SQLITE: BaseImage(("sqlite3",)),
+    CADDY: BaseImage(("caddy",)),
 }
 
 
@@ -181,5 +182,5 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 if __name__ == "__main__":  # .ci/install fills the cache, so that no test has to wait for it
-    for tag in (POSTGRES, REDIS, NGINX, DJANGO):
+    for tag in (POSTGRES, REDIS, NGINX, DJANGO, CADDY):
         _cached(tag, IMAGES[tag])

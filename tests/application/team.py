@@ -18,6 +18,7 @@ from typing import Any
 from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
 from tests.e2e.harness import ROOT
 from tests.faults.networked import Networked, networked
+from tests.faults.networks import Hosts
 from tests.support.programs import require
 
 HOSTS = (1, 2, 3)
@@ -85,26 +86,10 @@ class Team:
         items = json.loads(self.cube("ps", "notes", "--all", "-o", "json"))["items"]
         return [task for task in items if task["group"] == group]
 
-    @contextlib.contextmanager
-    def load(self, pause_s: float = 0.5) -> Iterator[dict[str, Any]]:
-        """Continuously write notes to the test application through every host while in the context.
-
-        On exit, the yielded dict holds the load report.
-        """
+    def load(self, pause_s: float = 0.5) -> contextlib.AbstractContextManager[dict[str, Any]]:
+        """Return a context that puts load() on the production port of every host."""
         urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
-        options = ["--seconds=1200", f"--pause={pause_s}", f"--log={self._load_log}"]
-        self._load_log.write_text("")
-        with self.cluster.network.outside():
-            clients = subprocess.Popen(
-                [sys.executable, HERE / "load", *options, *urls], stdout=subprocess.PIPE
-            )
-        report: dict[str, Any] = {}
-        try:
-            yield report
-        finally:
-            clients.send_signal(signal.SIGINT)
-            report.update(json.loads(clients.communicate(timeout=COMMAND_TIMEOUT_S)[0]))
-            print(report)
+        return load(self.cluster.network, urls, self._load_log, pause_s)
 
     def acknowledged(self) -> dict[str, float]:
         """Return the notes that the latest load has written so far, with the time of each reply."""
@@ -114,6 +99,29 @@ class Team:
     @property
     def _load_log(self) -> Path:
         return self.cluster.directory / "load.log"
+
+
+@contextlib.contextmanager
+def load(
+    network: Hosts, urls: list[str], log: Path, pause_s: float = 0.2
+) -> Iterator[dict[str, Any]]:
+    """Continuously write notes to the test application through each URL while in the context.
+
+    On exit, the yielded dict holds the load report.
+    """
+    options = ["--seconds=1200", f"--pause={pause_s}", f"--log={log}"]
+    log.write_text("")
+    with network.outside():
+        clients = subprocess.Popen(
+            [sys.executable, HERE / "load", *options, *urls], stdout=subprocess.PIPE
+        )
+    report: dict[str, Any] = {}
+    try:
+        yield report
+    finally:
+        clients.send_signal(signal.SIGINT)
+        report.update(json.loads(clients.communicate(timeout=COMMAND_TIMEOUT_S)[0]))
+        print(report)
 
 
 @contextlib.contextmanager

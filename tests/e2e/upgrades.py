@@ -6,12 +6,14 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
 from cube.model.levels import LEVEL
 from tests.e2e.harness import ROOT
+from tests.support.programs import PREFIXES
 
 
 def released(commit: str, directory: Path) -> Path:
@@ -19,14 +21,30 @@ def released(commit: str, directory: Path) -> Path:
 
     Skip the test if the checkout lacks that commit.
     """
+    _extract(commit, directory, "cube")
+    return _compiled(directory)
+
+
+def released_executable(commit: str) -> Path:
+    """Return the cached single-file executable that the given commit's own scripts/build makes."""
+    program = PREFIXES / f"cube-{commit}"
+    if not program.exists():
+        with tempfile.TemporaryDirectory() as work:
+            checkout = Path(work, "checkout")
+            _extract(commit, checkout, "cube", "scripts", "LICENSE")
+            build = [sys.executable, str(checkout / "scripts/build"), "--out", str(program)]
+            subprocess.run(build, check=True)
+    return program
+
+
+def _extract(commit: str, directory: Path, *paths: str) -> None:
     found = subprocess.run(
-        ["git", "archive", commit, "cube"], cwd=ROOT, capture_output=True, check=False
+        ["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=False
     )
     if found.returncode != 0:
         pytest.skip(f"needs a git clone that has commit {commit[:8]}: git fetch --unshallow")
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", str(directory)], input=found.stdout, check=True)
-    return _compiled(directory)
 
 
 def following(directory: Path, feature: str, settled_ms: int) -> Path:

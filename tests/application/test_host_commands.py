@@ -1,0 +1,299 @@
+"""Tests for `cube host` from a laptop, on empty hosts with real sshd, systemd and apt behind NAT."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import signal
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cube.onefile.executables import executable_for
+from tests.application.base_images import CADDY, DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
+from tests.application.team import load
+from tests.contract.private_engine import private_engine
+from tests.e2e.harness import wait_for
+from tests.e2e.upgrades import released_executable
+from tests.faults.proxies import UNVERIFIED_TLS
+from tests.releases.supported import RELEASES
+from tests.support.debian_server import OFFERED, PLAIN_USER, SUDO_USER
+from tests.support.rented_hosts import PROGRAMS, Bed, rented_hosts
+from tests.support.systemd_host import SystemdHost
+
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.root,
+    pytest.mark.docker,
+    pytest.mark.needs(*PROGRAMS),
+    pytest.mark.timeout(1200),
+]
+
+H1, H2, H3 = "root@10.99.0.1", "root@10.99.0.2", f"{SUDO_USER}@10.99.0.3"
+PROGRAM = "/usr/local/bin/cube"
+SITE = "notes.example.com"
+WAIT_S = 180.0
+OPEN_PORTS = {f"{port}/tcp" for port in (22, 80, 443, 7700, 7701, 7702)} | {"7702/udp", "7703/udp"}
+TOKEN = re.compile(rb"CUBE-1-[0-9a-f]{64}-[0-9a-f]{32}|cube_[0-9a-f]{8}_[0-9a-f]{64}")
+# These change whenever somebody logs in, or an agent runs.
+VOLATILE = ("var/log/", "var/lib/cube/", "var/lib/containerd/", "var/lib/systemd/")
+# Frequent checks keep the deploy short.
+OVERRIDE = f"""
+x-quick: &quick {{update: {{min_healthy: 1s}}}}
+services:
+  db: {{healthcheck: {{interval: 3s, retries: 20}}, x-cube: *quick}}
+  redis: {{healthcheck: {{interval: 3s, retries: 20}}, x-cube: *quick}}
+  web: {{healthcheck: {{interval: 3s, retries: 20}}, x-cube: *quick}}
+  worker: {{x-cube: *quick}}
+  nginx: {{x-cube: {{<<: *quick, ingress: {SITE}}}}}
+"""
+# It passes for a release of Cube until systemd starts it.
+BROKEN_PROGRAM = """#!/bin/sh
+case $* in "agent --config "*) echo this release is broken; exit 1 ;; esac
+"""
+
+
+@pytest.fixture
+def bed() -> Iterator[Bed]:
+    with rented_hosts(3) as made:
+        for number in (1, 2, 3):
+            made.network.forward(number, OPEN_PORTS)
+        yield made
+
+
+def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
+    laptop, (_, second, _), network = bed
+
+    def refuse(*args: str, code: int) -> str:
+        with unchanged(bed.hosts):
+            return laptop.cube("host", "add", H1, *args, code=code)
+
+    output = refuse("root@10.99.0.9", f"{PLAIN_USER}@10.99.0.2", "--yes", code=1)
+    assert "cannot connect to root@10.99.0.9" in output
+    assert f"cannot become root on {PLAIN_USER}@10.99.0.2" in output
+
+    assert "are the same host" in refuse(f"{SUDO_USER}@10.99.0.1", "--yes", code=2)
+
+    keys = laptop.known_hosts.read_text()
+    laptop.known_hosts.write_text(re.sub(r"(?m)^10\.99\.0\.3 .*\n", "", keys))
+    assert "Host key verification failed" in refuse(H3, "--yes", code=1)
+    assert "10.99.0.3" not in laptop.known_hosts.read_text()
+    laptop.known_hosts.write_text(keys)
+
+    second.run("install", "/dev/stdin", "/usr/local/bin/getconf", text="echo glibc 2.17\n")
+    assert f"Cube cannot run on {H2}" in refuse(H2, "--yes", code=2)
+    second.run("rm", "/usr/local/bin/getconf")
+
+    output = refuse(H2, H3, code=2)
+    assert "there is no terminal" in output
+    assert output.count("install docker.io") == 3
+
+    network.forward(2, OPEN_PORTS - {"7701/tcp"})
+    network.forward(3, OPEN_PORTS - {"7703/udp"})
+    assert re.findall(r"(\S+) does not receive (.*) from", refuse(H2, H3, "--yes", code=1)) == [
+        ("10.99.0.2", "TCP 7701"),
+        ("10.99.0.3", "UDP 7703"),
+    ]
+    assert not (laptop.home / ".config").exists()
+
+
+def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(bed: Bed) -> None:
+    laptop = bed.laptop
+    with no_token_shown(bed):
+        laptop.cube("host", "add", H1, H2, H3, "--yes")
+    run_application(bed)
+    assert request(bed, 1, "POST", "/notes/first")[0] == 200
+    assert sorted(node["role"] for node in items(bed, "node", "ls")) == ["leader", "voter", "voter"]
+    with pytest.raises(TimeoutError):
+        bed.network.dial("10.99.0.1", 7700, 0.2)
+
+    [home] = {task["node_name"] for task in items(bed, "ps", "notes") if task["group"] == "db"}
+    boots = {host.name: boot_id(host) for host in bed.hosts}
+    with unchanged(bed.hosts):
+        output = laptop.cube("host", "reboot", home, code=2)
+    assert re.search("down while its volumes move: .*notes.db.0", output)
+    laptop.cube("host", "reboot", home, "--yes")
+    assert [host.name for host in bed.hosts if boot_id(host) != boots[host.name]] == [home]
+    assert not any(node["draining"] for node in items(bed, "node", "ls"))
+    for number in (1, 2, 3):
+        assert request(bed, number, "GET", "/notes") == (200, '["first"]')
+
+
+def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(bed: Bed) -> None:
+    laptop, (first, second, third), _ = bed
+    with no_token_shown(bed):
+        interrupt_add(bed, signal.SIGINT, first.path("/usr/bin/containerd"))
+        interrupt_add(bed, signal.SIGKILL, second.units / "cube.service")
+        laptop.cube("host", "add", H1, H2, "--yes")
+
+        tokens = [token["id"] for token in items(bed, "token", "ls")]
+        with unchanged(bed.hosts):
+            laptop.cube("host", "add", H2, H1)  # there is nothing to ask about
+            output = laptop.cube("host", "add", "--context", "other", H3, H1, "--yes", code=5)
+        assert f"{H1} is a node of another cluster" in output
+
+        with unchanged([first, second]):
+            laptop.cube("host", "add", H3, "--yes")
+    nodes = {node["name"]: node["status"] for node in items(bed, "node", "ls")}
+    assert nodes == {"h1": "ready", "h2": "ready", "h3": "ready"}
+    assert [token["id"] for token in items(bed, "token", "ls")] == tokens
+    assert third.run("dpkg", "--audit").stdout == first.run("dpkg", "--audit").stdout == ""
+
+
+def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(bed: Bed) -> None:
+    laptop, old = bed.laptop, released_executable(RELEASES[0].commit)
+    install_by_hand(bed, old)
+    laptop.cube("login", f"ssh://{H1}")
+    run_application(bed)
+    broken = laptop.home / "broken"
+    broken.write_text(BROKEN_PROGRAM)
+    agents = [agent_id(host) for host in bed.hosts]
+    containers = [host.run("docker", "ps", "--quiet").stdout for host in bed.hosts]
+
+    urls = [f"https://10.99.0.{number}" for number in (1, 2, 3)]
+    with load(bed.network, urls, laptop.home / "load.log") as report:
+        output = laptop.cube("host", "upgrade", "--program", broken, H1, H2, H3, "--yes", code=1)
+        assert "this release is broken" in output
+        assert "it runs its old release again" in output
+        assert sum(agent_id(host) not in agents for host in bed.hosts) == 1
+        assert {host.path(PROGRAM).read_bytes() for host in bed.hosts} == {old.read_bytes()}
+
+        assert "no job is interrupted" in laptop.cube("host", "upgrade", "--yes")
+    assert (report["failed"], report["missing"]) == (0, 0)
+    assert report["acknowledged"] > 0
+    assert [host.run("docker", "ps", "--quiet").stdout for host in bed.hosts] == containers
+    new = executable_for("amd64").read_bytes()
+    assert all(host.path(PROGRAM).read_bytes() == new for host in bed.hosts)
+    [version] = {node["version"] for node in items(bed, "node", "ls")}
+    assert version != RELEASES[0].version
+    assert f"cube {version} " in bed.hosts[0].run("cube", "version").stdout
+    with unchanged(bed.hosts):
+        assert "nothing to upgrade" in laptop.cube("host", "upgrade")
+
+
+def install_by_hand(bed: Bed, program: Path) -> None:
+    """Form a cluster as the README of 0.3.0 says. That release needs its public address on lo."""
+    first = bed.hosts[0]
+    install = f"apt-get update && apt-get install -y {OFFERED}"
+    for number, host in enumerate(bed.hosts, 1):
+        address = bed.network.address(number)
+        host.run("sh", "-c", f"{install} && ip address add {address}/32 dev lo")
+        shutil.copy(program, host.path(PROGRAM))
+        command = ["cube", "agent", "install", "--advertise", address, "--bind", "0.0.0.0"]
+        if host is first:
+            host.run(*command)
+        else:
+            token = json.loads(first.run("cube", "cluster", "join-token", "-o", "json").stdout)
+            host.run(*command, "--join", "10.99.0.1", CUBE_JOIN_TOKEN=token["token"])
+
+
+def run_application(bed: Bed) -> None:
+    """Run `cube run --build`, and wait until every host serves the site."""
+    for host in bed.hosts:  # in place of Docker Hub
+        for image in (POSTGRES, REDIS, NGINX, CADDY):
+            import_image(f"unix://{host.path('/run/docker.sock')}", image)
+    checkout = shutil.copytree(HERE / "notes", bed.laptop.home / "notes")
+    (checkout / "site.yaml").write_text(OVERRIDE)
+    files = ("-f", checkout / "compose.yaml", "-f", checkout / "site.yaml")
+    with private_engine() as engine:
+        import_image(engine.host, DJANGO)
+        bed.laptop.cube("run", "--build", *files, DOCKER_HOST=engine.host)
+
+    def is_served() -> bool:
+        with contextlib.suppress(OSError):
+            return all(request(bed, number, "GET", "/notes")[0] == 200 for number in (1, 2, 3))
+        return False
+
+    wait_for("every host serves the site", is_served, WAIT_S)
+
+
+def request(bed: Bed, number: int, method: str, path: str) -> tuple[int, str]:
+    """Send a request to the site at one host's public address."""
+    with (
+        bed.network.dial(bed.network.address(number), 443, 30) as sock,
+        contextlib.closing(http.client.HTTPConnection(SITE)) as connection,
+    ):
+        connection.sock = UNVERIFIED_TLS.wrap_socket(sock, server_hostname=SITE)
+        connection.request(method, path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def interrupt_add(bed: Bed, sent: signal.Signals, path: Path) -> None:
+    """Add two hosts, and send a signal to the command and its children once `path` exists."""
+    with bed.laptop.start("host", "add", H1, H2, "--yes") as process:
+        try:
+            wait_for(f"{path} exists", lambda: path.exists() or process.poll() is not None, WAIT_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, sent)
+            output = process.communicate(timeout=WAIT_S)[0]
+            print(output)
+    assert process.returncode in (128 + sent, -sent)
+    assert "Traceback" not in output
+
+
+def items(bed: Bed, *args: str) -> list[dict[str, Any]]:
+    output = bed.laptop.cube(*args, "-o", "json")
+    return list(json.loads(output)["items"])
+
+
+def boot_id(host: SystemdHost) -> str:
+    return host.path("/run/boot_id").read_text()
+
+
+def agent_id(host: SystemdHost) -> str:
+    """Return an id that changes whenever the agent starts."""
+    return host.run("systemctl", "show", "cube", "--property=InvocationID").stdout
+
+
+@contextlib.contextmanager
+def unchanged(hosts: list[SystemdHost]) -> Iterator[None]:
+    """Check that the block changes no file on the hosts, and restarts no agent."""
+
+    def state(host: SystemdHost) -> dict[str, object]:
+        paths = [
+            path
+            for top in (host.changes, host.units)
+            for path in top.rglob("*")
+            if not str(path.relative_to(top)).startswith(VOLATILE) and not path.is_dir()
+        ]
+        return {"agent": agent_id(host)} | {str(path): path.lstat().st_mtime_ns for path in paths}
+
+    before = list(map(state, hosts))
+    yield
+    assert list(map(state, hosts)) == before
+
+
+@contextlib.contextmanager
+def no_token_shown(bed: Bed) -> Iterator[None]:
+    """Check that no token appears on a command line, in a journal, or in /etc/cube."""
+    seen: set[bytes] = set()
+    is_over = threading.Event()
+
+    def watch() -> None:
+        while not is_over.wait(0.1):
+            for path in (one for host in bed.hosts for one in host.path("/proc").iterdir()):
+                with contextlib.suppress(OSError):
+                    seen.add((path / "cmdline").read_bytes())
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        watcher.join()
+    assert any(b"\0install\0--join\0" in line for line in seen), "the watcher missed the join"
+    seen.add(bed.laptop.ssh_log.read_bytes())
+    for host in bed.hosts:
+        seen.add(host.run("sh", "-c", "journalctl -o verbose -a; cat /etc/cube/*").stdout.encode())
+    assert any(b"COMMAND=" in text for text in seen), "sudo has logged nothing"
+    assert not [found for text in seen for found in TOKEN.findall(text)]
