@@ -29,6 +29,7 @@ from cube.ports.cluster import BootstrapView
 from cube.ports.remote import RemoteNodes
 from cube.raft.directory import MEMBER
 from cube.raft.offline import read_contents
+from cube.trust.adapters.port_tests import answers_with
 from cube.trust.joining.bootstrap import forget_pending_trust, pending_trust
 from cube.trust.joining.join import Joiner
 from cube.trust.joining.record import NodeRecord
@@ -78,9 +79,11 @@ class Joining:
         record = self._records.now
         if record.raft_address != self._base.me.raft_address:
             record = await self._move(record)
-        addresses_now = (self._config.is_behind_nat, self._config.bind.public)
-        if (record.is_behind_nat, record.public) != addresses_now:
-            record = self._records.update(is_behind_nat=addresses_now[0], public=addresses_now[1])
+        elif (
+            record.cluster_id and record.is_behind_nat and record.local != self._base.local_address
+        ):
+            await self._reject_copy_behind_nat()
+        record = self._save_addresses(record)
         if record.cluster_id is not None:
             self._check_mode(record)
             check_cluster(self._trust.open(), record.cluster_id)
@@ -170,6 +173,27 @@ class Joining:
             insecure=None,
             raft_name="",
         )
+
+    def _save_addresses(self, record: NodeRecord) -> NodeRecord:
+        """Record the addresses other than the advertised one, for the next start."""
+        now = msgspec.structs.replace(
+            record,
+            is_behind_nat=self._config.is_behind_nat,
+            local=self._base.local_address,
+            public=self._config.bind.public,
+        )
+        return record if now == record else self._records.put(now)
+
+    async def _reject_copy_behind_nat(self) -> None:
+        """Raise Ended if the advertised address leads to another agent with this node's id.
+
+        The copy of a node behind NAT keeps that address, so it does not seem to have moved.
+        """
+        bind, address = self._config.bind, self._base.me.http_address
+        with self.answers.listening(bind.address, bind.raft, bind.gossip):
+            is_here = await answers_with(self._base.advertise, bind.http, self.answers.nonce)
+        if not is_here and await self._joiner.has_twin(address, is_elsewhere=True):
+            raise duplicate_identity_error(address, str(self._base.data_dir))
 
     def _saved_state(self) -> ClusterState:
         """Return the state replayed from the local log, or an empty state if the node has no log."""

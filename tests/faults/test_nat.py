@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import shutil
 import ssl
 import subprocess
 import sys
@@ -118,6 +119,14 @@ def test_failed_join_names_the_remedy_and_its_token_works_once_that_is_applied()
         cluster.wait_for("n2 has its public address", lambda: addresses(cluster) == expected)
         context = ssl.create_default_context(cafile=first.directory / CA_FILE)
         context.wrap_socket(closed.dial(20), server_hostname="two.example.com").close()
+
+        # A copy of n2's data directory on another host must not run as n2.
+        half_open.kill()
+        shutil.rmtree(half_open.directory)
+        shutil.copytree(
+            closed.directory, half_open.directory, ignore=shutil.ignore_patterns("raft")
+        )
+        assert "is running at 10.99.0.2:7700" in failure_of(cluster.start(half_open))
 
 
 def is_served(agent: Agent) -> bool:

@@ -87,6 +87,11 @@ async def silent_ports(at: AgentPorts, nonce: bytes, *, own: str) -> tuple[str, 
     return tuple(port for port, is_ok in zip(tests, results, strict=True) if not is_ok)
 
 
+async def answers_with(host: str, http: int, nonce: bytes) -> bool:
+    """Return True if the API's port at `host` answers with `nonce`."""
+    return await _succeeds(_ask_stream(host, http, FIRST_BYTE, nonce))
+
+
 async def accepts(host: str, port: int) -> bool:
     """Return True if a TCP connection to the port can be opened."""
     return await _succeeds(_ask_stream(host, port, b"", b""))

@@ -114,14 +114,17 @@ class Joiner:
                     self._report_obstacle(why)
             await asyncio.sleep(BOOTSTRAP_POLL_INTERVAL_S)
 
-    async def has_twin(self, address: str) -> bool:
-        """Return True if a different agent with this node's id responds at `address`."""
+    async def has_twin(self, address: str, *, is_elsewhere: bool = False) -> bool:
+        """Return True if a different agent with this node's id responds at `address`.
+
+        `is_elsewhere` is True if the address is known not to lead to this agent.
+        """
         try:
             async with asyncio.timeout(TWIN_TIMEOUT_S):
                 view = await self._remote.bootstrap(address)
         except (Unavailable, OutcomeUnknown, Redirected, TimeoutError):
             return False
-        is_here = view.gossip_address == self._request.gossip_address
+        is_here = not is_elsewhere and view.gossip_address == self._request.gossip_address
         return view.node_id == self._request.node_id and not is_here
 
     async def _view(self, address: str) -> BootstrapView | None:

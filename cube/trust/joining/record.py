@@ -39,6 +39,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     vouches_for: NodeId | None = None
     raft_name: str = ""  # Raft member name; read it through the `member` property
     is_behind_nat: bool | None = None  # None until an agent has started at this address
+    local: str = ""  # the local address at the last start
     public: str = ""  # the value of --public at the last start
 
     @property

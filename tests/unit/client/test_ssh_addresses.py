@@ -133,8 +133,27 @@ MANY = " ".join(f"ssh://h{number}" for number in range(30))
     ],
 )
 def test_learning_nodes_keeps_every_ssh_address(before: str, after: str) -> None:
-    node = SimpleNamespace(name="n", role="voter", status="ready", http_address="new:7700")
+    node = SimpleNamespace(
+        name="n", role="voter", status="ready", http_address="new:7700", public=""
+    )
     client = FakeClient(nodes=[node])
     Client.__init__(client, before.split())
     context = with_nodes(Context(name="prod", addresses=tuple(before.split())), client)
     assert context.addresses == tuple(after.split())
+
+
+@pytest.mark.parametrize(
+    ("typed", "learned"),
+    [("one.example", "two.example"), ("10.0.0.1", "10.0.0.2")],
+)
+def test_learned_addresses_are_public_unless_the_user_typed_a_private_one(
+    typed: str, learned: str
+) -> None:
+    nodes = [
+        SimpleNamespace(name=name, role="voter", status="ready", http_address=at, public=name)
+        for name, at in (("one.example", "10.0.0.1:7700"), ("two.example", "10.0.0.2:7700"))
+    ]
+    client, first = FakeClient(nodes=nodes), f"https://{typed}:7700"
+    Client.__init__(client, [first])
+    context = with_nodes(Context(name="prod", addresses=(first,)), client)
+    assert context.addresses == (first, f"https://{learned}:7700")

@@ -419,11 +419,13 @@ def _read(file: str, keys: NodeKeys) -> Saved:
 
 def _agent_config(config_file: str | None, flags: dict[str, Any]) -> Config:
     """Return the configuration that the restored agent will have."""
-    from cube.agent.addresses import SystemHost, resolve_addresses
+    from cube.agent.addresses import SavedAddresses, SystemHost, resolve_addresses
     from cube.config import load
 
     try:
-        return resolve_addresses(load(config_file, os.environ, flags), "", SystemHost())
+        return resolve_addresses(
+            load(config_file, os.environ, flags), SavedAddresses(), SystemHost()
+        )
     except BadConfig as bad:
         raise CommandError(
             USAGE,
