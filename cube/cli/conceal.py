@@ -70,5 +70,5 @@ def _overwrite(field: int, entries: list[bytes], secrets: list[bytes]) -> None:
                 memory.seek(address - len(secret))
                 memory.write(b"x" * len(secret))
                 address += 1  # skip the terminating NUL
-    except OSError:
+    except (OSError, IndexError):  # an emulator such as QEMU may leave out the addresses
         return
