@@ -318,7 +318,7 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
         tasks = [task for task in state.tasks_of_job(job.id) if task.group == name]
         wanted = group.canaries
         if job.spec.is_everywhere(group):
-            wanted = min(wanted, count_everywhere(state, group, tasks))
+            wanted = min(wanted, count_everywhere(state, job, group, tasks))
         new = (task for task in tasks if job.same_container(name, task.version, job.version))
         if sum(task.live and task.serving for task in new) >= wanted:
             yield Finding(FindingCode.AWAITS_PROMOTION, job.name, "", job.version)

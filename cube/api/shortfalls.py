@@ -203,7 +203,7 @@ class JobGaps:
         where += f": {message}" if message else ""
         if not newest.ended:
             return FindingCode.TASKS_DOWN, where
-        verdict = slot_history(job, group, tasks, state.nodes, self._now_ms).verdict
+        verdict = slot_history(job, group, tasks, state, self._now_ms).verdict
         if verdict is Next.DONE and has_quit(job, group, newest):
             why = "it exited with code 0, and its restart policy does not start it again"
             return FindingCode.TASKS_DOWN, f"{why}; to start it: cube restart {job.name}"

@@ -9,7 +9,7 @@ import bisect
 import enum
 import heapq
 from collections.abc import Callable, Iterable, Iterator
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import assert_never
 
 import immutables
@@ -394,7 +394,7 @@ def wanted_slots(
     In a group that runs on every node, the number is None for a node that has no task yet.
     """
     if job.spec.is_everywhere(spec):
-        return _slots_everywhere(state, spec, by_slot), ()
+        return _slots_everywhere(state, job, spec, by_slot), ()
     if job.spec.type is JobType.CRON:  # a cron job's runs are separate jobs
         return [], ()
     used = sorted(slot for slot in by_slot if slot < spec.count)
@@ -403,7 +403,7 @@ def wanted_slots(
 
 
 def _slots_everywhere(
-    state: ClusterState, spec: GroupSpec, by_slot: dict[int, list[Task]]
+    state: ClusterState, job: Job, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> list[tuple[int | None, list[Task]]]:
     """Return one slot for each suitable node that accepts new tasks or already runs the group's task.
 
@@ -413,23 +413,17 @@ def _slots_everywhere(
     for slot, tasks in sorted(by_slot.items()):
         by_node[tasks[-1].node_id] = (slot, tasks)
     wanted: list[tuple[int | None, list[Task]]] = []
-    suitable_count = 0
-    for node in sorted(state.nodes.values(), key=lambda node: (node.name, node.id)):
-        is_suitable = filters.is_suitable_for(spec, node)
-        suitable_count += is_suitable
+    suitable = filters.nodes_of_everywhere(state, job, spec, chain(*by_slot.values()))
+    for node in sorted(suitable, key=lambda node: (node.name, node.id)):
         here = by_node.get(node.id)
-        if (
-            is_suitable
-            and here is not None
-            and (node.accepts_tasks or any(t.live for t in here[1]))
-        ):
+        if here is not None and (node.accepts_tasks or any(t.live for t in here[1])):
             wanted.append(here)
-        elif is_suitable and here is None and node.accepts_tasks:
+        elif here is None and node.accepts_tasks:
             wanted.append((None, []))
-    return wanted if suitable_count else [(max(by_slot, default=-1) + 1, [])]
+    return wanted if suitable else [(max(by_slot, default=-1) + 1, [])]
 
 
-def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) -> int:
+def count_everywhere(state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task]) -> int:
     """Return the desired task count of a group that runs on every node.
 
     `tasks` holds the group's tasks, ordered oldest first within each slot.
@@ -437,7 +431,7 @@ def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) ->
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
-    return len(_slots_everywhere(state, spec, by_slot))
+    return len(_slots_everywhere(state, job, spec, by_slot))
 
 
 def state_of_slot(
@@ -453,7 +447,7 @@ def state_of_slot(
         return (SlotState.RUNNING if is_running else SlotState.PENDING), False
     if not tasks or not all(task.ended for task in tasks):
         return SlotState.PENDING, False
-    past = slot_history(job, spec, tasks, state.nodes, state.now_ms)
+    past = slot_history(job, spec, tasks, state, state.now_ms)
     match past.verdict:
         case Next.DONE:
             return SlotState.COMPLETED, False

@@ -6,6 +6,7 @@ import re
 
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, is_process
+from cube.model.images.platforms import normalized
 from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, UpdatePolicy
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
@@ -224,22 +225,21 @@ def _unknown_attribute_error(name: str) -> tuple[str, str]:
 
 
 def read_platform(section: ComposeSection, group: GroupDraft) -> None:
-    """Add placement constraints for `platform`, such as linux/arm64, to any existing ones."""
+    """Read `platform`, such as linux/arm64."""
     platform = section.text("platform")
     if not platform:
         return
-    parts = platform.split("/")
-    if parts[0] != "linux" and len(parts) > 1:
+    system, slash, _ = platform.partition("/")
+    if slash and system != "linux":
         section.error("platform", f"{shown(platform)}: nodes of Cube run Linux")
         return
-    requested = [("node.os", parts[0])] if parts[0] == "linux" else []
-    if len(parts) > 1 or not requested:
-        architecture = parts[1] if len(parts) > 1 else parts[0]
-        requested.append(("node.arch", _ARCHITECTURES.get(architecture, architecture)))
-    existing = group.get("placement.constraints")
-    constraints = list(existing) if isinstance(existing, list) else []
-    constraints += [{"attribute": name, "value": value} for name, value in requested]
-    group.put("placement.constraints", constraints, section.at("platform"))
+    if system == "linux":  # stored jobs have this constraint, and must still match their files
+        existing = group.get("placement.constraints")
+        constraints = list(existing) if isinstance(existing, list) else []
+        constraints.append({"attribute": "node.os", "value": system})
+        group.put("placement.constraints", constraints, section.at("platform"))
+    if platform != "linux":
+        group.put("docker.platform", normalized(platform.lower()), section.at("platform"))
 
 
 def read_resources(section: ComposeSection, group: GroupDraft) -> None:

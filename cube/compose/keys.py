@@ -164,7 +164,7 @@ SERVICE = {
     "oom_score_adj": _warned("is not set; reserve memory with mem_reservation instead", 0),
     "pid": _honoured("docker.pid: host"),
     "pids_limit": _honoured("resources.pids; up to 32,768 by default, and -1 lifts the limit"),
-    "platform": _honoured("placement constraints on node.os and node.arch"),
+    "platform": _honoured("docker.platform"),
     "ports": _honoured(
         "ports, each called as its port in the container: CUBE_ADDR_8080; "
         'without a host port, `host = "any"`'
@@ -251,7 +251,9 @@ _BUILD = {
     "network": _honoured("--network"),
     "no_cache": _honoured("--no-cache"),
     "no_cache_filter": _honoured("--no-cache-filter"),
-    "platforms": _honoured("--platform; without it, `platform` of the service"),
+    "platforms": _honoured(
+        "--platform, unless the service has `platform`; by default, those of the nodes"
+    ),
     "privileged": _warned("a build is not privileged; entitlements may help"),
     "provenance": _honoured("--provenance"),
     "pull": _honoured("--pull"),

@@ -29,6 +29,7 @@ _KEYS = {
     "aliases": "networks",
     "networks": "networks",
     "docker.healthcheck": "healthcheck",
+    "docker.platform": "platform",
     "docker.pull": "pull_policy",
     "docker.memory_swap": "memswap_limit",
 }

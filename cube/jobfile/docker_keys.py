@@ -19,6 +19,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
+from cube.model.images.platforms import PLATFORM
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, HOOKS_MAX, UNMASKED_PATHS, DockerOptions
 from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
@@ -90,6 +91,15 @@ DOCKER = Section(
         help="When to look up a tag in its registry: `missing` (if the node lacks the image), "
         "`always` (on each `cube run`) or `never`. All tasks of a version run the same image.",
         more="images.md#tags-of-other-registries",
+    ),
+    Key(
+        "platform",
+        type=Text(PLATFORM, 'write "linux/amd64" or "linux/arm64"'),
+        applies=lambda options: bool(options.platform),
+        help="The variant of the image to run. Tasks go to nodes of that architecture, or to nodes "
+        "that emulate it. By default, each node runs the variant for its own architecture.",
+        example='"linux/amd64"',
+        more="images.md#arm-and-x86-64",
     ),
     Key(
         "registry_secret",

@@ -48,6 +48,7 @@ _FIXES: dict[str, str] = {
     Obstacle.KEPT: _ROOM,
     Obstacle.PORT: "add a node, or choose another host port in {ports}",
     Obstacle.CONSTRAINT: "make a second node match (cube node label), or relax {constraints}",
+    Obstacle.PLATFORM: "add a node of the image's architecture, or build the image for {node} too",
     Obstacle.MAX_PER_NODE: "add a node, or raise {max_per_node}",
     Obstacle.DRIVER: "enable or repair the driver on {node} (cube node show {node})",
     Obstacle.NOT_ALLOWED: "allow on {node} what the group needs (cube node show {node})",

@@ -184,7 +184,7 @@ def _fits_again(before: ClusterState, after: ClusterState, task: Task) -> bool:
     def fits(state: ClusterState) -> bool:
         group = state.jobs[task.job_id].spec.groups.get(task.group)
         node = state.nodes.get(task.node_id)
-        return bool(group and node and filters.is_suitable_for(group, node))
+        return bool(group and node and not filters.unsuited(group, node))
 
     return fits(after) and not fits(before)
 

@@ -16,9 +16,18 @@ from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.derived import once_per_change
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
+from cube.model.images.platforms import Processor, processor_of
 from cube.model.images.references import digest_in
 from cube.model.images.repository import Repository, split_own
-from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy, Protocol, same_container
+from cube.model.job import (
+    DriverName,
+    GroupSpec,
+    JobSpec,
+    JobType,
+    PlacementPolicy,
+    Protocol,
+    same_container,
+)
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
@@ -169,6 +178,12 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     def label(self, key: str) -> str | None:
         return self.labels.get(key, self.facts.labels.get(key))
 
+    @property
+    def processor(self) -> Processor:
+        engine = self.facts.drivers.get(DriverName.DOCKER)
+        architecture = self.facts.attributes.get("node.arch", "")
+        return processor_of({} if engine is None else engine.attributes, architecture)
+
     def all_labels(self) -> dict[str, str]:
         return {**self.facts.labels, **self.labels}
 
@@ -221,6 +236,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `format`: the source format if it is not a job file, so that hints can use its key names.
     - `origin`: where the version came from (model.origin); empty if unknown.
     - `edits`: the paths that `cube update` changed relative to the submitted file.
+    - `platforms`: the platforms of external images by reference, if they were looked up.
     """
 
     version: int
@@ -240,6 +256,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     # True if this version of the proxy job may receive the private keys of the ingress sites (see
     # cube.model.proxy_trust).
     approved: bool = False
+    platforms: dict[str, tuple[str, ...]] = {}
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -542,6 +559,16 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         if entry is None or group is None or not group.image:
             return ""
         return digest_in(group.image) or entry.digests.get(group.image, "")
+
+    def platforms_of(self, job: Job, group: GroupSpec, version: int = 0) -> tuple[str, ...]:
+        """Return the platforms of a group's image in a version (0 for the newest), or () if unknown."""
+        entry = job.entry_of(version) if version else job.versions[-1]
+        if entry is None or not group.image:
+            return ()
+        digest = digest_in(group.image) or entry.digests.get(group.image, "")
+        name = self.repository_of(group.image, digest) if digest else ""
+        pushed = self.repositories[name].image(digest) if name else None
+        return entry.platforms.get(group.image, ()) if pushed is None else pushed.platforms
 
     def repository_of(self, image: str, digest: str) -> str:
         """Return the name of the cluster's own repository that `image` refers to.

@@ -53,7 +53,8 @@ class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
     job_id: JobId
     job: str
     # submitted | scaled | restarted | rolled_back | secret_changed | config_changed | stopped |
-    # started | deleted | removed | volume_recovered | volume_emptied | volume_kept.
+    # started | deleted | removed | volume_recovered | volume_emptied | volume_kept |
+    # platforms_found.
     # For cron jobs: run_skipped.
     # For their runs: run_started | run_stopping | run_stopped | run_completed | run_failed |
     # run_removed. For autoscaled groups: autoscaled | scale_limited.

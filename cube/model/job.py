@@ -416,6 +416,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     pre_stop: tuple[Hook, ...] = ()
     volumes: tuple[str, ...] = ()  # paths that count as VOLUMEs of the image
     metadata: bool = False  # may reach the cloud's metadata (cube.model.network.egress)
+    platform: str = ""  # the image's variant to run, in an emulator if necessary
 
 
 class GroupSpec(msgspec.Struct, frozen=True):

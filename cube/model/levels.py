@@ -22,11 +22,13 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
+from cube.model.images.platforms import architecture_of
 from cube.model.job import (
     OLD_MOUNTS_MAX,
     PLAIN_JOB_BYTES_MAX,
     SHUTDOWN_DELAY_MS,
     UNMASKED_PATHS,
+    Constraint,
     DriverName,
     EndpointMode,
     GroupSpec,
@@ -48,6 +50,7 @@ SINCE: dict[str, int] = {
     "AnnounceShutdown": 5,
     "ApplyPlan.pulls": 5,
     "DockerOptions.metadata": 5,
+    "DockerOptions.platform": 5,
     "DockerOptions.volumes": 5,
     "EndpointMode": 5,
     "Enrolled": 5,
@@ -66,6 +69,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.time_limit_ms": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
+    "JobVersion.platforms": 5,
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
     "MountType.FILES": 5,
@@ -98,6 +102,7 @@ SINCE: dict[str, int] = {
     "StartOneOff.time_limit_ms": 5,
     "StoreVersion.is_confidential": 5,
     "Stored.is_confidential": 5,
+    "SubmitJob.platforms": 5,
     "Task.has_lost_health": 5,
     "Task.listening": 5,
     "Task.next_image": 5,
@@ -124,6 +129,7 @@ LARGE_JOBS_LEVEL = 5  # from then on, jobs may have more variables, and their en
 _OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
+PLATFORMS_LEVEL = SINCE["SubmitJob.platforms"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
 LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopback address
 MOUNT_POINTS_LEVEL = 5  # from then on, all nodes create mount points in read-only volumes
@@ -251,12 +257,13 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
     Containers with ports get a shutdown delay, because older nodes do not wait for requests.
     `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
     Every name resolves to a virtual address. A loopback port is open only where its tasks run.
+    A platform is a constraint on the node's architecture.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
     groups = {
         name: replace(
-            group,
+            _old_platform(group),
             resources=group.resources.expected,
             update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
@@ -266,6 +273,14 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
         for name, group in spec.groups.items()
     }
     return replace(spec, groups=groups, confidential=())
+
+
+def _old_platform(group: GroupSpec) -> GroupSpec:
+    if not group.docker.platform:
+        return group
+    constraint = Constraint("node.arch", value=architecture_of(group.docker.platform))
+    placement = replace(group.placement, constraints=(*group.placement.constraints, constraint))
+    return replace(group, docker=replace(group.docker, platform=""), placement=placement)
 
 
 def _old_port(port: PortSpec) -> PortSpec:

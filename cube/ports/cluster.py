@@ -358,6 +358,12 @@ class LocalTasks(Protocol):
         """
         ...
 
+    async def image_platforms(
+        self, image: str, secret: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        """Return the platforms that the image's registry has for it. See image_digest()."""
+        ...
+
     async def absent(self, needs: Collection[str]) -> list[str]:
         """Return those of the images and absolute paths that this node does not have.
 

@@ -36,6 +36,12 @@ class ImageStore(Protocol):
         """
         ...
 
+    async def platforms_of(
+        self, image: str, login: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        """Return the platforms that the image's registry has for it. See digest_of()."""
+        ...
+
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
         """Remove the image if it has exactly the given names.
 

@@ -10,6 +10,7 @@ from cube.model.diagnostics.explain import Reason
 from cube.model.diagnostics.refusals import (
     BAD_OPTION,
     IMAGE_ERRORS,
+    IMAGE_PLATFORM,
     KEYS,
     PORT_TAKEN,
     SELF_EXPLANATORY,
@@ -45,6 +46,16 @@ def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
     return (f"cube logs {task}",)
 
 
+def platform_advice(group: str, node_platform: str = "") -> tuple[str, ...]:
+    """Return advice for an image that is built for another architecture than the nodes."""
+    flag = f"--platform {node_platform}" if node_platform else "--platform"
+    return (
+        f"use an image for the nodes' architecture: cube run --build, or docker build {flag}",
+        f"or emulate it, slowly: set groups.{group}.docker.platform, and install qemu-user-static "
+        "on the nodes",
+    )
+
+
 def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
     """Return advice for a task that could not be started, or None for other error codes."""
     if code == "pull_failed":  # a transient failure of the registry or the network
@@ -52,6 +63,8 @@ def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
             f"check that the registry responds, and its name in groups.{group}.image",
             "cube image push NAME    sends an image that is only on your machine",
         )
+    if code == IMAGE_PLATFORM:
+        return platform_advice(group)
     if code in IMAGE_ERRORS:
         return (
             f"check groups.{group}.image in the job file: its name and tag",

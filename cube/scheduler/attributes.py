@@ -7,7 +7,8 @@ import re
 from typing import TypeVar
 
 from cube.model.cluster import Node
-from cube.model.job import Affinity, Constraint, Operator
+from cube.model.images.platforms import architecture_of
+from cube.model.job import Affinity, Constraint, GroupSpec, Operator
 from cube.model.parsing import patterns
 
 VERSION_CHARS_MAX = 128  # longer values are compared as text, to avoid parsing huge numbers
@@ -72,6 +73,14 @@ def matches(actual: str | None, operator: Operator, value: str | tuple[str, ...]
 
 def satisfies(node: Node, condition: Constraint | Affinity) -> bool:
     return matches(attribute(node, condition.attribute), condition.operator, condition.value)
+
+
+def affinities_of(group: GroupSpec) -> tuple[Affinity, ...]:
+    """Return the group's affinities, with one for the nodes that need no emulator for its platform."""
+    if not group.docker.platform:
+        return group.placement.affinities
+    native = Affinity("node.arch", value=architecture_of(group.docker.platform), weight=100)
+    return (*group.placement.affinities, native)
 
 
 def format_condition(condition: Constraint | Affinity) -> str:

@@ -295,7 +295,7 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
             if task.group == name:
                 slots.setdefault(task.slot, []).append(task)
         for slot in range(group.count):
-            past = slot_history(run, group, slots.get(slot, ()), state.nodes, now_ms)
+            past = slot_history(run, group, slots.get(slot, ()), state, now_ms)
             match past.verdict:
                 case Next.DONE:
                     completed += 1

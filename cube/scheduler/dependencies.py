@@ -170,11 +170,8 @@ def _everywhere_problem(
         if not live:
             return "none of its tasks runs yet"
         return _shortfall("healthy", sum(task.serving for task in live), len(live))
-    wanted = {
-        node.id
-        for node in state.nodes.values()
-        if node.accepts_tasks and filters.is_suitable_for(spec, node)
-    }
+    suitable = filters.nodes_of_everywhere(state, job, spec, tasks)
+    wanted = {node.id for node in suitable if node.accepts_tasks}
     done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
     if not wanted:
         return "no node fits it yet"

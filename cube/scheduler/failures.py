@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import assert_never
 
-from cube.model.cluster import Job
+from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Reason
+from cube.model.diagnostics.refusals import IMAGE_PLATFORM
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NO_FAILURES, TaskState
@@ -159,6 +160,25 @@ def failing_nodes(
         if count and up_to_date(job, task):
             counted[task.node_id] = counted.get(task.node_id, 0) + count
     return {node_id: count for node_id, count in sorted(counted.items()) if count >= FAILING_MIN}
+
+
+def last_resorts(
+    state: ClusterState, job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int
+) -> tuple[NodeId, ...]:
+    """Return the nodes on which the group is placed only if it fits nowhere else.
+
+    These are its failing nodes, and all nodes of an architecture that has refused its image.
+    """
+    refusing = {
+        node.processor.native
+        for task in tasks
+        if task.reason == IMAGE_PLATFORM
+        and up_to_date(job, task)
+        and (node := state.nodes.get(task.node_id)) is not None
+    }
+    nodes = state.nodes.values() if refusing else ()
+    alike = [node.id for node in nodes if node.processor.native in refusing]
+    return tuple(sorted({*failing_nodes(job, group, tasks, now_ms), *alike}))
 
 
 def failed_since(task: Task, since_ms: int) -> bool:

@@ -16,11 +16,13 @@ from typing import assert_never
 
 import msgspec
 
-from cube.model.cluster import ClusterState, Node, port_key
+from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
+from cube.model.images.platforms import mismatch
 from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
 from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import StopReason
 from cube.model.resources import Resources
 from cube.model.restarts import restarting
 from cube.model.security.privileges import (
@@ -30,16 +32,18 @@ from cube.model.security.privileges import (
     required_privileges,
     required_process_privileges,
 )
+from cube.model.task import Task
 from cube.model.units import format_cores, format_duration, format_size
 from cube.scheduler.attributes import attribute, format_condition, satisfies, unsatisfiable_reason
 from cube.scheduler.ports import awaited_port
+from cube.scheduler.work import PlacementRequest
 
 
 class Context(msgspec.Struct, frozen=True):
     """The inputs to a placement filter, other than the node.
 
     `on_node` maps each node to the number of the group's unfinished tasks on it. `avoid_until_ms`
-    lists the nodes that recently rejected this task.
+    lists the nodes that recently rejected this task. `platforms` comes from state.platforms_of().
     """
 
     state: ClusterState
@@ -47,6 +51,12 @@ class Context(msgspec.Struct, frozen=True):
     now_ms: int
     on_node: Mapping[NodeId, int] = {}
     avoid_until_ms: Mapping[NodeId, int] = {}
+    platforms: tuple[str, ...] = ()
+
+
+def context_of(state: ClusterState, request: PlacementRequest, now_ms: int) -> Context:
+    platforms = state.platforms_of(request.job, request.spec, request.version)
+    return Context(state, request.spec, now_ms, request.on_node, request.avoid, platforms)
 
 
 class NodeSelector(msgspec.Struct, frozen=True):
@@ -59,15 +69,23 @@ class NodeSelector(msgspec.Struct, frozen=True):
     driver: str
     permissions: tuple[str, ...]  # values that the driver's ALLOW attribute must contain
     constraints: tuple[Constraint, ...]
+    platforms: tuple[str, ...] = ()  # those of the image, if they are known
+    wanted_platform: str = ""
 
 
-def selector_of(group: GroupSpec) -> NodeSelector:
+def selector_of(group: GroupSpec, platforms: tuple[str, ...] = ()) -> NodeSelector:
     permissions: tuple[str, ...] = ()
     if group.driver is DriverName.PROCESS:
         permissions = required_process_privileges(group.user)
     elif group.driver is DriverName.DOCKER:
         permissions = required_privileges(group.docker, group.mounts)
-    return NodeSelector(group.driver.value, permissions, group.placement.constraints)
+    return NodeSelector(
+        group.driver.value,
+        permissions,
+        group.placement.constraints,
+        platforms,
+        group.docker.platform,
+    )
 
 
 Filter = Callable[[Context, Node], Reason | None]
@@ -124,6 +142,16 @@ def allowed(selector: NodeSelector, node: Node) -> Reason | None:
     return Reason(Obstacle.NOT_ALLOWED, f"node {denial_message(missing, selector.driver)}")
 
 
+def platform(selector: NodeSelector, node: Node) -> Reason | None:
+    """Reject a node whose processor cannot run the group's image."""
+    return _foreign(selector.platforms, selector.wanted_platform, node)
+
+
+def _foreign(platforms: tuple[str, ...], wanted: str, node: Node) -> Reason | None:
+    message = mismatch(platforms, wanted, node.processor) if platforms or wanted else ""
+    return Reason(Obstacle.PLATFORM, message) if message else None
+
+
 def constraints(selector: NodeSelector, node: Node) -> Reason | None:
     """Reject a node that violates one of the group's constraints, naming the first violation."""
     return _unmet(node, selector.constraints)
@@ -157,7 +185,7 @@ def unsuited(group: GroupSpec, node: Node) -> Reason | None:
     """Return the reason why the group's existing tasks cannot stay on the node, or None.
 
     Temporary conditions, such as an unhealthy driver or a node that is not accepting tasks, do not
-    count.
+    count. Neither does the image's platform, which matters only for starting a task.
     """
     selector = selector_of(group)
     if selector.driver not in node.facts.drivers:
@@ -172,9 +200,31 @@ def unsuited(group: GroupSpec, node: Node) -> Reason | None:
     )
 
 
-def is_suitable_for(group: GroupSpec, node: Node) -> bool:
-    """Return True if this node is suitable for a group that runs on every node."""
-    return unsuited(group, node) is None
+def can_run_image(group: GroupSpec, node: Node, platforms: tuple[str, ...]) -> bool:
+    return _foreign(platforms, group.docker.platform, node) is None
+
+
+def is_suitable_for(group: GroupSpec, node: Node, platforms: tuple[str, ...]) -> bool:
+    """Return True if only temporary conditions could keep a new task of the group off the node."""
+    return unsuited(group, node) is None and can_run_image(group, node, platforms)
+
+
+def nodes_of_everywhere(
+    state: ClusterState, job: Job, group: GroupSpec, tasks: Iterable[Task]
+) -> list[Node]:
+    """Return the nodes on which a group that runs on every node should have a task.
+
+    A node that has one of the group's `tasks` counts even if it cannot run the newest image. An
+    update to such an image then fails and is rolled back, instead of stopping the tasks for good.
+    """
+    platforms = state.platforms_of(job, group)
+    used = {task.node_id for task in tasks if task.live or task.stop_reason is StopReason.UPDATE}
+    return [
+        node
+        for node in state.nodes.values()
+        if unsuited(group, node) is None
+        and (node.id in used or can_run_image(group, node, platforms))
+    ]
 
 
 def _is_known(node: Node, name: str) -> bool:
@@ -189,14 +239,15 @@ def _is_known(node: Node, name: str) -> bool:
     return info is None or info.healthy
 
 
-def may_ever_take(group: GroupSpec, node: Node, since_ms: int) -> bool:
+def may_ever_take(group: GroupSpec, node: Node, platforms: tuple[str, ...], since_ms: int) -> bool:
     """Return True if the node could run a task of the group, assuming that it had no other tasks.
 
     The node must either accept tasks now or have become unavailable after `since_ms`.
     """
     has_capacity = group.resources.fits_in(node.facts.capacity)
     is_away = node.status in (NodeStatus.SUSPECT, NodeStatus.DOWN) and node.status_at_ms > since_ms
-    return (node.accepts_tasks or is_away) and has_capacity and is_suitable_for(group, node)
+    is_available = node.accepts_tasks or is_away
+    return is_available and has_capacity and is_suitable_for(group, node, platforms)
 
 
 def max_per_node(context: Context, node: Node) -> Reason | None:
@@ -281,7 +332,7 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
 # Filters that check whether the node accepts tasks at all.
 ACCEPTING: tuple[Filter, ...] = (status, eligibility, draining)
 # Filters for node properties that change only when the node is reconfigured.
-STATIC_FILTERS: tuple[StaticFilter, ...] = (driver, allowed, constraints)
+STATIC_FILTERS: tuple[StaticFilter, ...] = (driver, allowed, constraints, platform)
 # Filters for the node's remaining capacity.
 CAPACITY_FILTERS: tuple[Filter, ...] = (
     rejected_here,
@@ -301,7 +352,7 @@ def reasons(
     capacity_filters: tuple[Filter, ...] = CAPACITY_FILTERS,
 ) -> Iterator[Reason]:
     """Yield every reason why the node cannot take one more task, in filter order."""
-    selector = selector_of(context.group)
+    selector = selector_of(context.group, context.platforms)
     results = itertools.chain(
         (check(context, node) for check in accepting),
         (check(selector, node) for check in STATIC_FILTERS),
@@ -331,6 +382,8 @@ def summary(code: Obstacle, count: int, total: int) -> str:
             return f"not enough free ports on {nodes}"
         case Obstacle.CONSTRAINT:
             return f"constraint not met on {nodes}"
+        case Obstacle.PLATFORM:
+            return f"wrong architecture on {nodes}"
         case Obstacle.DRIVER:
             return f"no working driver on {nodes}"
         case Obstacle.NOT_ALLOWED:

@@ -17,7 +17,7 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes, anonymous_volumes_of
 from cube.scheduler import cron, dependencies, pacing, peers, rollout, singleton
-from cube.scheduler.failures import failing_nodes
+from cube.scheduler.failures import last_resorts
 from cube.scheduler.misplaced import MisplacedTasks
 from cube.scheduler.restart import Next, SlotHistory, awaiting_address, slot_history, up_to_date
 from cube.scheduler.rollout import Backlog, StepAction
@@ -281,9 +281,7 @@ class GroupPass:
             return False
         if up_to_date(job, task) and ended[-1].created_at_ms < task.created_at_ms:
             return False  # the failed task is older than this task
-        past = slot_history(
-            self.draft.job, self.group, ended, self.draft.state.nodes, self.draft.now_ms
-        )
+        past = slot_history(self.draft.job, self.group, ended, self.draft.state, self.draft.now_ms)
         if past.verdict not in (Next.WAIT, Next.OVER):
             return False
         self._wait(task.slot, past)
@@ -380,7 +378,7 @@ class GroupPass:
             draft.job,
             self.template(version),
             self.slots[number].ended,
-            draft.state.nodes,
+            draft.state,
             draft.now_ms,
             version,
             is_pinned=self._keeps_data(number),
@@ -481,7 +479,9 @@ class GroupPass:
         """
         leaving = {task.id for task in tasks}
         on_node = count_by_node([task for task in self.tasks if task.id not in leaving])
-        failing = tuple(failing_nodes(self.draft.job, self.group, self.tasks, self.draft.now_ms))
+        failing = last_resorts(
+            self.draft.state, self.draft.job, self.group, self.tasks, self.draft.now_ms
+        )
         by_kind: dict[tuple[int, tuple[NodeId, ...]], list[Task]] = {}
         for task in tasks:
             version = self.draft.job.version
@@ -546,7 +546,7 @@ class GroupPass:
 
     def _pace(self) -> None:
         """Hold back the empty slots that exceed the number of tasks that may run at once."""
-        limit = pacing.tasks_at_once(self.draft.state, self.group)
+        limit = pacing.tasks_at_once(self.draft.state, self.draft.job, self.group)
         if limit == self.group.count or self._is_everywhere:
             return
         room = max(0, limit - sum(not task.ended for task in self.tasks))

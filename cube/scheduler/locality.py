@@ -218,7 +218,9 @@ def _container_homes(
     tasks = [task for task in tasks if node_with_image(task, request.group, version)]
     tasks += by_group.get(request.group, ())
     last = {task.slot: task for task in sorted(tasks, key=lambda task: task.fence)}
-    context = filters.Context(draft.state, request.spec, draft.now_ms, on_node=request.on_node)
+    context = filters.context_of(
+        draft.state, msgspec.structs.replace(request, avoid={}), draft.now_ms
+    )
     return {
         slot: node.id
         for slot in request.slots

@@ -124,7 +124,8 @@ class MisplacedTasks:
         that still need a task; `unfilled` is the number of such slots.
         """
         draft = self._draft
-        context = filters.Context(draft.state, self._group, draft.now_ms, on_node)
+        platforms = draft.state.platforms_of(draft.job, self._group)
+        context = filters.Context(draft.state, self._group, draft.now_ms, on_node, {}, platforms)
         self._places = self._free_places(context, tasks, unfilled + len(tasks))[unfilled:]
         movable = list(tasks[: len(self._places)])
         for number, task in enumerate(tasks):
@@ -255,9 +256,7 @@ class WellPlaced:
             is_good = known.get(node_id)
             if is_good is None:
                 node = state.nodes.get(node_id)
-                is_good = known[node_id] = node is None or filters.is_suitable_for(
-                    groups[name], node
-                )
+                is_good = known[node_id] = node is None or not filters.unsuited(groups[name], node)
             if not is_good and task.live:
                 return False
             if limited and limits[name] and task.live:
@@ -308,6 +307,6 @@ class WellPlaced:
 
 
 def _node_properties(node: Node) -> tuple[object, ...]:
-    """Return all node properties that `filters.is_suitable_for` depends on."""
+    """Return all node properties that `filters.unsuited` depends on."""
     facts = node.facts
     return node.name, node.labels, facts.labels, facts.attributes, facts.drivers

@@ -24,7 +24,7 @@ from cube.model.task import Task
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 from cube.scheduler import filters, peers, score
-from cube.scheduler.attributes import satisfies
+from cube.scheduler.attributes import affinities_of, satisfies
 
 
 def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
@@ -54,10 +54,10 @@ def move_obstacles(
     needed = NOTHING
     counts: Counter[tuple[JobId, str]] = Counter()
     for job, name, group in slots_in_use(state, volume_set):
-        context = filters.Context(state, group, now_ms)
+        context = filters.Context(state, group, now_ms, platforms=state.platforms_of(job, group))
         if not _needs_task(job, group):
             empty = msgspec.structs.replace(state, reserved=immutables.Map())
-            context = filters.Context(empty, group, now_ms)
+            context = msgspec.structs.replace(context, state=empty)
             found += filters.reasons(context, node, (), _RESOURCE_FILTERS)
             continue
         on_node = {node.id: _count_on(state, node.id, job.id, name) + counts[job.id, name]}
@@ -95,7 +95,7 @@ def best_target(
         points = 0
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
-            points -= sum(one.weight for one in group.placement.affinities if satisfies(node, one))
+            points -= sum(one.weight for one in affinities_of(group) if satisfies(node, one))
         used, capacity = _reserved(state, volume_set, node.id).expected, node.facts.capacity
         utilisation = max(
             score.share(used.cpu_milli, capacity.cpu_milli),

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
+from cube.model.images.platforms import mismatch
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.one_offs import ONE_OFF_KEPT_MS
 from cube.model.reasons import StopReason
@@ -40,14 +41,18 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
         node
         for node in state.nodes.values()
         if node.accepts_tasks
-        and filters.is_suitable_for(group, node)
+        and not filters.unsuited(group, node)
         and (driver := node.facts.drivers.get(group.driver)) is not None
         and driver.healthy
     ]
     if not nodes:
         return "no node that accepts tasks has its driver and meets its constraints"
+    platforms = state.platforms_of(job, group)
+    able = [node for node in nodes if filters.can_run_image(group, node, platforms)]
+    if not able:
+        return mismatch(platforms, group.docker.platform, min(node.processor for node in nodes))
     return min(
-        nodes, key=lambda node: (node.id != usual, -state.free(node).expected.memory_bytes, node.id)
+        able, key=lambda node: (node.id != usual, -state.free(node).expected.memory_bytes, node.id)
     )
 
 

@@ -6,12 +6,12 @@ its tasks together. The limit ignores other jobs, so a busy cluster never blocks
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
 from cube.model.job import GroupSpec
 from cube.scheduler.filters import is_suitable_for
 
 
-def tasks_at_once(state: ClusterState, group: GroupSpec) -> int:
+def tasks_at_once(state: ClusterState, job: Job, group: GroupSpec) -> int:
     """Return how many tasks' assumed resources the group's nodes could hold, at least one a node.
 
     Return the group's count if that is less, if it assumes nothing, or if no node suits it.
@@ -19,8 +19,9 @@ def tasks_at_once(state: ClusterState, group: GroupSpec) -> int:
     need, total = group.resources, 0
     if not (need.assumed_cpu_milli or need.assumed_memory_bytes):
         return group.count
+    platforms = state.platforms_of(job, group)
     for node in state.nodes.values():
-        if node.accepts_tasks and is_suitable_for(group, node):
+        if node.accepts_tasks and is_suitable_for(group, node, platforms):
             amounts = (
                 (node.facts.capacity.cpu_milli, need.assumed_cpu_milli),
                 (node.facts.capacity.memory_bytes, need.assumed_memory_bytes),

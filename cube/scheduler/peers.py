@@ -213,7 +213,8 @@ def _destined(state: ClusterState, job: Job, names: Sequence[str]) -> dict[Membe
     for name in names:
         group = job.spec.groups[name]
         if group.placement.constraints and (name, 0) not in homes:
-            fit = [one.id for one in state.nodes.values() if filters.is_suitable_for(group, one)]
+            nodes, platforms = state.nodes.values(), state.platforms_of(job, group)
+            fit = [one.id for one in nodes if filters.is_suitable_for(group, one, platforms)]
             if len(fit) == 1:
                 homes[name, 0] = fit[0]
     return homes

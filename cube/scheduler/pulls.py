@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import PlannedPull
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType
@@ -17,7 +17,7 @@ from cube.model.next_images import PULLS_LEVEL, STOPS_AFTER_PULL, awaits_image, 
 from cube.model.reasons import StopReason
 from cube.model.task import PULLING, NextImage, Task
 from cube.scheduler import filters, rollout
-from cube.scheduler.failures import failing_nodes
+from cube.scheduler.failures import last_resorts
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
 from cube.scheduler.work import AwaitedPull, PlacementRequest, PullRequest, WorkDraft
@@ -30,14 +30,33 @@ def awaited_pulls(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[
     """Return the tasks whose nodes must pull an image before the update may stop a serving task.
 
     A node that the newest version cannot run on does not count, because it may be unable to pull
-    the image.
+    the image. But a task with nowhere else to go waits even for an image of another architecture.
+    Its node refuses that image, so the update fails before any task is stopped.
     """
+
+    may_move: dict[str, bool] = {}
+
+    def stays(task: Task, node: Node) -> bool:
+        group = job.spec.groups[task.group]
+        platforms = state.platforms_of(job, group)
+        if filters.unsuited(group, node):
+            return False
+        if filters.can_run_image(group, node, platforms):
+            return True
+        if task.group not in may_move:
+            may_move[task.group] = not (group.partner or job.spec.is_everywhere(group)) and any(
+                one.accepts_tasks and filters.is_suitable_for(group, one, platforms)
+                for one in state.nodes.values()
+            )
+        has_data = bool(local_volumes(state, job, task.group, group, task.slot))
+        return has_data or not may_move[task.group]
+
     return [
         task
         for task in tasks
         if awaits_image(state, job, task)
         and (node := state.nodes.get(task.node_id)) is not None
-        and filters.is_suitable_for(job.spec.groups[task.group], node)
+        and stays(task, node)
     ]
 
 
@@ -96,7 +115,8 @@ def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence
     if pull is None and home == task.node_id and name == task.group:
         return False  # awaited_pulls() has covered this
 
-    context = filters.Context(draft.state, group, now_ms)
+    platforms = draft.state.platforms_of(job, group, version)
+    context = filters.Context(draft.state, group, now_ms, platforms=platforms)
 
     def is_candidate(node_id: NodeId) -> bool:
         node = draft.state.nodes.get(node_id)
@@ -128,7 +148,7 @@ def _must_wait(draft: WorkDraft, task: Task, reason: StopReason, tasks: Sequence
         slots=(task.slot,),
         version=version,
         avoid=dict.fromkeys((task.node_id, *tried), now_ms + RETRY_MS),
-        failing_nodes=tuple(failing_nodes(job, group, own, now_ms)),
+        failing_nodes=last_resorts(draft.state, job, group, own, now_ms),
         on_node=Counter(_destination(one) for one in own if not one.ended and one is not task),
     )
     planned = PlannedPull(task.id, home or NodeId(""), name, version, tried)
@@ -145,7 +165,7 @@ def _home(draft: WorkDraft, task: Task, name: str, group: GroupSpec) -> NodeId |
     node = state.nodes.get(task.node_id)
     if node is None or group.partner or job.spec.is_everywhere(group):
         return task.node_id
-    context = filters.Context(state, group, draft.now_ms)
+    context = filters.Context(state, group, draft.now_ms, platforms=state.platforms_of(job, group))
     # A removed group makes room by stopping as many of its tasks as it takes.
     has_room = name != task.group or group.resources.fits_in(state.free(node) + task.resources)
     is_refused = any(filters.reasons(context, node, capacity_filters=()))

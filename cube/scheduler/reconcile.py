@@ -18,7 +18,7 @@ from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, filters, peers, removed_groups
 from cube.scheduler.deployments import evaluate_deployment
-from cube.scheduler.failures import failing_nodes
+from cube.scheduler.failures import last_resorts
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_containers, pin_to_partners, pin_to_volumes
 from cube.scheduler.one_offs import reconcile_one_off
@@ -159,7 +159,7 @@ def _reconcile_counted(
     if not group_pass.may_start():
         return group_pass
     on_node = count_by_node(tasks)
-    failing = tuple(failing_nodes(draft.job, group, tasks, draft.now_ms))
+    failing = last_resorts(draft.state, draft.job, group, tasks, draft.now_ms)
     # Slots that avoid the same nodes are placed together.
     batches: dict[_Kind, tuple[Vacancy, list[int]]] = {}
     if group_pass.fresh:
@@ -195,7 +195,7 @@ def _reconcile_everywhere(
 ) -> GroupPass:
     """Reconcile a group that runs one task on every suitable node, as in a system job."""
     slots = slots_of(tasks)
-    nodes = [node for node in draft.state.nodes.values() if filters.is_suitable_for(group, node)]
+    nodes = filters.nodes_of_everywhere(draft.state, draft.job, group, tasks)
     nodes.sort(key=lambda node: (node.name, node.id))
     numbers = _slots_of_nodes(tasks, nodes)
     group_pass = GroupPass(draft, name, group, slots, tasks)

@@ -199,9 +199,7 @@ def has_place(draft: WorkDraft, request: PlacementRequest) -> bool:
 def _context_and_nodes(
     draft: WorkDraft, request: PlacementRequest
 ) -> tuple[filters.Context, list[Node]]:
-    context = filters.Context(
-        draft.state, request.spec, draft.now_ms, request.on_node, request.avoid
-    )
+    context = filters.context_of(draft.state, request, draft.now_ms)
     nodes = draft.state.nodes.values()
     return context, [node for node in nodes if node.id in request.only_on or not request.only_on]
 

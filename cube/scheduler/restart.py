@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from cube.model.backoff import doubling_ms
-from cube.model.cluster import Job, Node
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
 from cube.model.exposure import loopback_ports
 from cube.model.ids import NodeId
@@ -131,7 +131,7 @@ def slot_history(
     job: Job,
     group: GroupSpec,
     ended: Sequence[Task],
-    nodes: Mapping[NodeId, Node],
+    state: ClusterState,
     now_ms: int,
     version: int = 0,
     *,
@@ -159,15 +159,15 @@ def slot_history(
         case _ if last.stop_reason in DATA_REPLACED:
             return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to other data
         case TaskState.LOST:
-            return _after_loss(last, nodes.get(last.node_id), now_ms)
+            return _after_loss(last, state.nodes.get(last.node_id), now_ms)
         case TaskState.FAILED if last.reason == PARTITIONED:
             return SlotHistory(Next.PLACE, last=last)
         case TaskState.FAILED if last.desired is Desired.RUN:
             return _after_failure(group, last, now_ms)
         case TaskState.REJECTED:
-            rejections = _count_final_rejections(
-                job, group, ended, {} if is_pinned else nodes, now_ms
-            )
+            nodes = () if is_pinned else state.nodes.values()
+            platforms = state.platforms_of(job, group, version)
+            rejections = _count_final_rejections(job, group, ended, nodes, platforms, now_ms)
             if rejections:
                 return _after_final_rejection(group, last, rejections, now_ms)
             return _after_rejection(ended, last, now_ms)
@@ -245,7 +245,8 @@ def _count_final_rejections(
     job: Job,
     group: GroupSpec,
     ended: Sequence[Task],
-    nodes: Mapping[NodeId, Node],
+    nodes: Iterable[Node],
+    platforms: tuple[str, ...],
     now_ms: int,
 ) -> int:
     """Count the rejections of the slot's task since the last suitable node was ruled out.
@@ -273,8 +274,9 @@ def _count_final_rejections(
         # network or runs on every node.
         return count
     since_ms = now_ms - NODE_RETURN_WINDOW_MS
-    others = [node for node in nodes.values() if node.id not in rejecting_nodes]
-    return 0 if any(filters.may_ever_take(group, node, since_ms) for node in others) else count
+    others = [node for node in nodes if node.id not in rejecting_nodes]
+    is_left = any(filters.may_ever_take(group, node, platforms, since_ms) for node in others)
+    return 0 if is_left else count
 
 
 def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotHistory:

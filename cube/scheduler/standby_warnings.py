@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState
+from cube.model.images.repository import pushed_platforms
 from cube.model.job import JobSpec
 from cube.model.leases import stopped_within_ms
 from cube.model.parsing.tree_reader import join
@@ -28,10 +29,14 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
 
 
 def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:
+    needs = [
+        (group, pushed_platforms(state.repositories, group.image))
+        for group in (spec.groups[name] for name in declared.groups)
+    ]
     suitable = (
         node
         for node in state.nodes.values()
-        if all(is_suitable_for(spec.groups[name], node) for name in declared.groups)
+        if all(is_suitable_for(group, node, platforms) for group, platforms in needs)
     )
     if not has_two_hosts(suitable):
         groups = listed(declared.groups, NAMES_SHOWN_MAX)

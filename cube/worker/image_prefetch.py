@@ -36,6 +36,6 @@ async def prefetch_image(
     if isinstance(launch, LaunchRefused):
         return ""
     # Without mounts and a network, prepare() creates nothing but the image.
-    docker = DockerOptions(pull=launch.docker.pull)
+    docker = DockerOptions(pull=launch.docker.pull, platform=launch.docker.platform)
     launch = msgspec.structs.replace(launch, mounts=(), files=(), network=None, docker=docker)
     return await driver.prepare(values.with_login(with_app_limits(launch, state.apps)))

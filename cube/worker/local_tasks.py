@@ -257,11 +257,19 @@ class DriverTasks:
         raise DriverFailed("port_closed", why, transient=False)
 
     async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
-        for name in sorted(self._drivers):
-            driver = self._drivers[name]
+        store, login = self._image_store(), self._login_of(secret) if secret else ""
+        return await store.digest_of(image, login, is_anonymous=is_anonymous)
+
+    async def image_platforms(
+        self, image: str, secret: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        store, login = self._image_store(), self._login_of(secret) if secret else ""
+        return await store.platforms_of(image, login, is_anonymous=is_anonymous)
+
+    def _image_store(self) -> ImageStore:
+        for _, driver in sorted(self._drivers.items()):
             if isinstance(driver, ImageStore):
-                login = self._login_of(secret) if secret else ""
-                return await driver.digest_of(image, login, is_anonymous=is_anonymous)
+                return driver
         raise DriverFailed("no_driver", "this node has no driver that runs images", transient=False)
 
     async def absent(self, needs: Collection[str]) -> list[str]:

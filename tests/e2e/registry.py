@@ -19,9 +19,11 @@ from typing import Any
 _UNKNOWN = b'{"errors": [{"code": "MANIFEST_UNKNOWN", "message": "manifest unknown"}]}'
 _UNAUTHORIZED = b'{"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}'
 _MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
+_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 _CONFIG = "application/vnd.docker.container.image.v1+json"
 _LAYER = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+NATIVE = _ARCHITECTURES.get(platform.machine(), platform.machine())
 _APPLETS = ("sh", "cat", "sleep", "echo")
 
 
@@ -40,17 +42,20 @@ class Registry:
         # Maps each URL path to the media type and body of its response.
         self._responses: dict[str, tuple[str, bytes]] = {}
 
-    def push(self, name: str, tag: str, content: str, user: str = "") -> str:
+    def push(
+        self, name: str, tag: str, content: str, user: str = "", architecture: str = ""
+    ) -> str:
         """Tag a new image whose /version file holds `content`, and return its digest.
 
-        A different `user` yields a different image with the same layer.
+        A different `user` yields a different image with the same layer. An `architecture` changes
+        only the image's label, not its programs.
         """
         layer = _layer(content)
         config = json.dumps(
             {
                 # Tests share one Docker Engine, so each registry's images must be unique.
                 "author": self.address,
-                "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
+                "architecture": architecture or NATIVE,
                 "os": "linux",
                 "config": {"Cmd": ["sh"], "Env": ["PATH=/bin"], "User": user},
                 "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
@@ -68,6 +73,18 @@ class Registry:
         for reference in (tag, _digest(manifest)):
             self._responses[f"/v2/{name}/manifests/{reference}"] = _MANIFEST, manifest
         return _digest(manifest)
+
+    def push_variants(self, name: str, tag: str, *architectures: str) -> None:
+        """Tag a new multi-platform image whose /version file holds each variant's architecture."""
+        parts = []
+        for one in architectures:
+            digest = self.push(name, tag, one, architecture=one)
+            size = len(self._responses[f"/v2/{name}/manifests/{digest}"][1])
+            described = {"mediaType": _MANIFEST, "size": size, "digest": digest}
+            parts.append(described | {"platform": {"os": "linux", "architecture": one}})
+        index = json.dumps({"schemaVersion": 2, "mediaType": _LIST, "manifests": parts}).encode()
+        for reference in (tag, _digest(index)):
+            self._responses[f"/v2/{name}/manifests/{reference}"] = _LIST, index
 
     def forget(self, name: str, reference: str) -> None:
         """Remove a tag or digest but keep the image's other references."""
@@ -126,7 +143,7 @@ def registry() -> Iterator[Registry]:
             self.send_header("Content-Length", str(len(body)))
             if status == 401:
                 self.send_header("WWW-Authenticate", 'Basic realm="test"')
-            elif media_type == _MANIFEST:
+            elif media_type in (_MANIFEST, _LIST):
                 self.send_header("Docker-Content-Digest", _digest(body))
             self.end_headers()
             if self.command == "GET":

@@ -283,6 +283,8 @@ class FakeLocalTasks:
         self.tags_asked: list[tuple[str, str, bool]] = []
         self.sessions: list[tuple[ExecOrder, str, FakeSession]] = []
         self.callers: list[ExecCaller] = []
+        self.platforms: dict[str, tuple[str, ...]] = {}
+        self.platforms_asked: list[tuple[str, str, bool]] = []
         self.stats_asked = 0
         self.past: list[PastStats] = []
         self.answers: dict[tuple[str, str], CheckAnswer] = {}
@@ -295,6 +297,14 @@ class FakeLocalTasks:
         if image not in self.tags:
             raise DriverFailed("pull_failed", "its registry is not responding", transient=True)
         return self.tags[image]
+
+    async def image_platforms(
+        self, image: str, secret: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        self.platforms_asked.append((image, secret, is_anonymous))
+        if image not in self.platforms:
+            raise DriverFailed("pull_failed", "its registry is not responding", transient=True)
+        return self.platforms[image]
 
     async def absent(self, needs: Collection[str]) -> list[str]:
         return sorted(self.lacks.intersection(needs))

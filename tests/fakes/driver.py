@@ -228,6 +228,11 @@ class FakeDriver:
         self._check_engine()
         return self._host.images.seen()
 
+    async def platforms_of(
+        self, image: str, login: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        return ()
+
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         self._check_engine()
         if image not in self._host.digests:

@@ -134,7 +134,7 @@ def check_columns(state: ClusterState, now_ms: int) -> None:
     placer = Placer(mirror, state.settings.policy, "seed")
     for request in requests_of(state, now_ms):
         found = scores_for(mirror, request, placer.demand_of(request), request.on_node)
-        context = filters.Context(state, request.spec, now_ms, request.on_node, request.avoid)
+        context = filters.context_of(state, request, now_ms)
         for row, node in enumerate(mirror.nodes):
             codes = {reason.code for reason in filters.reasons(context, node)}
             is_open = found.combined[row] != NO_PLACE

@@ -202,7 +202,8 @@ def for_oldest_node(client: Client, composed: Composed) -> Composed:
     is_marked = spec.confidential or any(one.is_confidential for one in composed.to_store)
     has_mode = any(group.endpoint_mode != "auto" for group in spec.groups.values())
     has_new_port = any(port.any_host or (port.publish and port.address) for port in ports)
-    if not is_marked and not has_mode and not has_new_port:
+    has_platform = any(group.docker.platform for group in spec.groups.values())
+    if not (is_marked or has_mode or has_new_port or has_platform):
         return composed  # an older agent can read this, so save the request
     from cube.model.levels import CONFIDENTIAL_LEVEL, LEVEL, spec_for_level
 

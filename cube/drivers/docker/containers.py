@@ -40,6 +40,7 @@ from cube.drivers.docker.layers import remove_layer
 from cube.drivers.docker.mounts import anonymous_mounts, unnamed_volumes
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.images.platforms import normalized
 from cube.model.job import Protocol
 from cube.model.launch import Launch, Observation, RunState
 from cube.model.security.privileges import NET_RAW, may_share_host_network
@@ -264,9 +265,10 @@ def _create(
 ) -> tuple[str, str]:
     """Create the attempt's container unless it already exists. Return its id and status."""
     name = container_name(launch.task_id, launch.attempt)
+    platform = normalized(launch.docker.platform) or None
     for _ in range(NAME_TRIES):
         try:
-            created: Raw = client.create_container_from_config(config, name)  # type: ignore[no-untyped-call]
+            created: Raw = client.create_container_from_config(config, name, platform)  # type: ignore[no-untyped-call]
         except docker.errors.APIError as error:
             if error.response is None or error.response.status_code != CONFLICT:
                 raise

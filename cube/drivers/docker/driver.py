@@ -637,6 +637,11 @@ class DockerDriver:
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         return await self._images.digest_of(image, login, is_anonymous=is_anonymous)
 
+    async def platforms_of(
+        self, image: str, login: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        return await self._images.platforms_of(image, login, is_anonymous=is_anonymous)
+
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
         self._images.forget_all()  # otherwise prepare() would assume that the image is present
         try:

@@ -40,11 +40,15 @@ from cube.drivers.docker.engine.failures import (
     pull_failed,
 )
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
+from cube.drivers.docker.labels import Raw
 from cube.drivers.docker.logins import header_for, look_up_header
 from cube.drivers.docker.request import check_paths
-from cube.model.diagnostics.refusals import IMAGE_ABSENT
+from cube.model.diagnostics.refusals import IMAGE_ABSENT, IMAGE_PLATFORM
 from cube.model.errors import DriverFailed
+from cube.model.images.manifests import Platform
+from cube.model.images.platforms import Processor, mismatch, normalized, processor_of, runs_on
 from cube.model.images.references import ImagePulled, canonical, digest_in, is_digest, pinned
+from cube.model.images.repository import PLATFORMS_MAX
 from cube.model.launch import Launch
 from cube.model.parsing.addresses import split_address
 from cube.model.security.apps import NODE_IMAGES
@@ -72,10 +76,16 @@ DIGEST_LINE = b'"status":"Digest: '  # marks the digest in a pull's progress out
 
 
 class LocalImage(NamedTuple):
-    """An image on the engine: one of its local names, and its digest if known."""
+    """An image on the engine: one of its local names, and its digest and platform if known."""
 
     name: str
     digest: str
+    platform: str = ""
+    # containerd's image store can hold several variants under one name, and describes only one
+    may_have_variants: bool = False
+
+    def is_for(self, wanted: str) -> bool:
+        return not (wanted and self.platform) or runs_on(self.platform, wanted)
 
 
 class Pull(NamedTuple):
@@ -90,6 +100,7 @@ class Pull(NamedTuple):
     digest: str
     login: str = ""
     source: str = ""
+    platform: str = ""  # empty for the engine's own
 
     @property
     def repository(self) -> str:
@@ -133,6 +144,34 @@ class Images:
         the launch spec if that digest is no longer available. Raise DriverFailed on failure.
         Cancelling the call aborts the pull.
         """
+        processor = processor_of(await self._engine.facts())
+        _check_platform(launch, (), processor)
+        try:
+            digest = await self._ensure_any(launch)
+        except DriverFailed as failure:
+            if failure.code == IMAGE_PLATFORM:  # the engine's message names only one platform
+                _check_platform(launch, await self._offered(launch), processor)
+            raise
+        # The engine pulls and starts a foreign image without complaint if it has no other variant.
+        local = await self._find(pinned(launch.image, digest))
+        if local and local.platform and not (launch.docker.platform and local.may_have_variants):
+            _check_platform(launch, (local.platform,), processor)
+        return digest
+
+    async def _offered(self, launch: Launch) -> tuple[str, ...]:
+        """Return the platforms that the registry has for the launch spec's image, or () if unknown."""
+        digest = launch.image_digest or digest_in(launch.image)
+        source = self._source_of(launch.image, digest)
+        login = self._login_for(launch, source)
+        is_anonymous = launch.must_prove_access and not login
+        try:
+            reference = pinned(source or launch.image, digest)
+            return await self.platforms_of(reference, login, is_anonymous=is_anonymous)
+        except DriverFailed:
+            return ()
+
+    async def _ensure_any(self, launch: Launch) -> str:
+        """Make the image available, or the tag's current image if the pinned one is gone."""
         try:
             return await self._ensure_permitted(launch)
         except DriverFailed as failure:
@@ -178,7 +217,8 @@ class Images:
         if digest or policy != "always":
             proved = await self._proved_digests(launch.app, record)
             for known in [digest] if digest and proved else proved:
-                if await self._find(pinned(image, known)):
+                found = await self._find(pinned(image, known))
+                if found and found.is_for(launch.docker.platform):
                     return known
         granted_digest = await self._prove_access(launch, reference)
         # Pull by digest, which neither creates nor moves a tag, because other jobs use the node's
@@ -238,7 +278,9 @@ class Images:
         source = self._source_of(image, digest)
         # A digest always identifies the same image, so even "always" need not contact the registry.
         may_use_local = policy != "always" or bool(digest)
-        if may_use_local and (found := await self._find(reference)) is not None:
+        wanted = normalized(launch.docker.platform)
+        found = await self._find(reference) if may_use_local else None
+        if found is not None and (found.is_for(wanted) or policy == "never"):
             return digest or found.digest
         if policy == "never":
             manual_reference = pinned(source, digest) if source else reference
@@ -256,16 +298,29 @@ class Images:
             )
         async with self._pulls:
             # Another task may have pulled the same image during the wait.
-            if may_use_local and (found := await self._find(reference)) is not None:
+            found = await self._find(reference) if may_use_local else None
+            if found is not None and found.is_for(wanted):
                 return digest or found.digest
             login = self._login_for(launch, source)
-            digest = await self._pull_and_report(Pull(image, digest, login, source))
+            digest = await self._pull_and_report(Pull(image, digest, login, source, wanted))
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # this lookup validates and caches the pulled image
         return digest
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
-        """Resolve an image name to a digest using its registry. See cube.ports.images.ImageStore.
+        """Resolve an image name to a digest using its registry. See cube.ports.images.ImageStore."""
+        return str((await self._describe(image, login, is_anonymous))["Descriptor"]["digest"])
+
+    async def platforms_of(
+        self, image: str, login: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        """Ask an image's registry for its platforms. See cube.ports.images.ImageStore."""
+        listed = (await self._describe(image, login, is_anonymous)).get("Platforms") or ()
+        found = {msgspec.convert(one, Platform).text for one in listed}
+        return tuple(sorted(found - {""}))[:PLATFORMS_MAX]
+
+    async def _describe(self, image: str, login: str, is_anonymous: bool) -> Raw:
+        """Return what the registry says about an image.
 
         The request goes through the engine, because the engine has the proxy settings and
         certificates and knows which registries need no TLS. With `is_anonymous`, the host's login
@@ -273,7 +328,7 @@ class Images:
         """
         registry, _ = _repository(image)
 
-        def ask(client: Client) -> str:
+        def ask(client: Client) -> Raw:
             response = client.get(
                 f"{client.base_url}/v{client.api_version}/distribution/{quote(image)}/json",
                 headers={} if is_anonymous else header_for(registry, login),
@@ -283,7 +338,8 @@ class Images:
                 failure = pull_failed(image, error_of(response.content))
                 message = failure.message.removeprefix(f"cannot pull {image}: ")
                 raise DriverFailed(failure.code, message, transient=failure.transient)
-            return str(response.json()["Descriptor"]["digest"])
+            described: Raw = response.json()
+            return described
 
         return await self._engine.call(ask)
 
@@ -324,8 +380,13 @@ class Images:
             if inspected is None:
                 return None
             check_paths((inspected.get("Config") or {}).get("WorkingDir") or "")
+            digests = inspected.get("RepoDigests") or ()
+            parts = (inspected.get(key) or "" for key in ("Os", "Architecture", "Variant"))
             return LocalImage(
-                name, digest or _digest_among(inspected.get("RepoDigests") or (), name)
+                name,
+                digest or _digest_among(digests, name),
+                Platform(*parts).text,
+                any(digest_in(one) == inspected.get("Id") for one in digests),
             )
 
         found = await self._engine.call(ask)
@@ -404,6 +465,11 @@ class Images:
         return digest or reported_digest
 
 
+def _check_platform(launch: Launch, platforms: Iterable[str], processor: Processor) -> None:
+    if why := mismatch(platforms, launch.docker.platform, processor):
+        raise DriverFailed(IMAGE_PLATFORM, f"cannot run {launch.image}: {why}", transient=False)
+
+
 def _by_tag(launch: Launch, policy: str) -> Launch:
     """Return a copy of the launch spec with no pinned digest and with the given pull policy."""
     options = msgspec.structs.replace(launch.docker, pull=policy)
@@ -451,11 +517,12 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
     try:
         repository, tag = docker.utils.parse_repository_tag(pull.repository)
         registry, _ = _repository(pull.repository)
+        query = {"fromImage": repository, "tag": pull.digest or tag or "latest"}
         async with open_stream(
             engine,
             "POST",
             "/images/create",
-            query={"fromImage": repository, "tag": pull.digest or tag or "latest"},
+            query={**query, "platform": pull.platform} if pull.platform else query,
             headers=await look_up_header(registry, pull.login),
             idle_timeout_s=PULL_IDLE_TIMEOUT_S,
         ) as connection:

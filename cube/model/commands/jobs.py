@@ -19,6 +19,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     - `may_restore_groups`: restore removed groups if this version fails; False in older releases.
     - `same_images`: images that keep their current digests even if their tags have moved.
     - `tags`: current registry digests of the newest version's images, if they were looked up.
+    - `platforms`: the platforms of the spec's external images, if they were looked up.
 
     The defaults ensure that replaying a log from an older release produces the same state.
     """
@@ -33,6 +34,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     may_restore_groups: bool = False
     same_images: tuple[str, ...] = ()
     tags: dict[str, str] = {}
+    platforms: dict[str, tuple[str, ...]] = {}
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):

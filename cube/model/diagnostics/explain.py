@@ -18,6 +18,7 @@ class Obstacle(enum.StrEnum):
     DRIVER = "driver"
     NOT_ALLOWED = "not_allowed"
     CONSTRAINT = "constraint"
+    PLATFORM = "platform"  # the image is for another architecture
     REJECTED_HERE = "rejected_here"
     MAX_PER_NODE = "max_per_node"
     CPU = "cpu"

@@ -43,14 +43,15 @@ ENGINE_FAULTS = frozenset({ENGINE_DOWN, CONTAINER_HUNG, "disk_full", "engine_bus
 
 VOLUME_MISSING = "volume_missing"
 IMAGE_ABSENT = "image_absent"  # the node lacks the image, and may not pull it
+IMAGE_PLATFORM = "image_platform"  # the image is for another architecture than the node
 
 # Errors that are caused by the image and would occur on every node.
 IMAGE_ERRORS = frozenset(
     {
+        IMAGE_PLATFORM,
         "image_denied",
         "image_invalid",
         "image_missing",
-        "image_platform",
         "login_invalid",
         "pull_failed",
         "pull_refused",
@@ -61,10 +62,10 @@ IMAGE_ERRORS = frozenset(
 NODE_ERRORS = frozenset(
     {
         IMAGE_ABSENT,
+        IMAGE_PLATFORM,
         PORT_TAKEN,
         "device_missing",
         "engine_down",
-        "image_platform",
         "init_missing",
         "mount_missing",
         "network_missing",

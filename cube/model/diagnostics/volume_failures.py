@@ -21,6 +21,7 @@ _UNFIT = {
     Obstacle.MEMORY.value: "has too little unreserved memory for the tasks",
     Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
     Obstacle.CONSTRAINT.value: "does not meet the job's constraints",
+    Obstacle.PLATFORM.value: "has an architecture that the job's image is not built for",
     Obstacle.PORT.value: "has no free port for the tasks",
 }
 

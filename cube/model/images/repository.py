@@ -122,6 +122,14 @@ def has(repositories: Repositories, image: str, digest: str) -> bool:
     return repository is not None and repository.image(digest) is not None
 
 
+def pushed_platforms(repositories: Repositories, image: str) -> tuple[str, ...]:
+    """Return the platforms of the cluster's image with this name, or () if there is no such image."""
+    own = split_own(image)
+    repository = None if own is None else repositories.get(own[0])
+    pushed = None if own is None or repository is None else repository.image(own[1])
+    return () if pushed is None else pushed.platforms
+
+
 def digest_of(data: bytes) -> str:
     """Return the digest that identifies a blob with this content."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"

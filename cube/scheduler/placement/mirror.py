@@ -22,7 +22,7 @@ from cube.model.job import Affinity, Constraint, GroupSpec, PlacementPolicy
 from cube.model.lifecycle import ENDED
 from cube.model.resources import NOTHING, Resources
 from cube.scheduler import filters, score
-from cube.scheduler.attributes import attribute, matches
+from cube.scheduler.attributes import affinities_of, attribute, matches
 from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortAllocator
@@ -333,6 +333,11 @@ class Mirror:
 
     # Queries
 
+    @property
+    def state(self) -> ClusterState:
+        assert self._state is not None, "sync() comes first"
+        return self._state
+
     def suited(self, selector: NodeSelector) -> Bools:
         """Return a mask of the nodes that match the selector, whether or not they are ready."""
         mask = self._masks.get(selector)
@@ -457,7 +462,7 @@ class Mirror:
 
         Each affinity that a node matches subtracts its weight from the node's points.
         """
-        affinities = group.placement.affinities
+        affinities = affinities_of(group)
         if not affinities:
             return None
         points = self._points.get(affinities)

@@ -58,8 +58,9 @@ class Placer:
 
     def demand_of(self, request: PlacementRequest) -> Demand:
         group = request.spec
+        platforms = self._mirror.state.platforms_of(request.job, group, request.version)
         return Demand(
-            filters.selector_of(group),
+            filters.selector_of(group, platforms),
             group.resources,
             score.policy_of(group, self._default),
         )

@@ -213,9 +213,8 @@ class Preemption:
         """Return True if the node can accept the request, ignoring resources and static ports."""
         on_node = dict(request.on_node)
         on_node[node.id] = on_node.get(node.id, 0) + self._added.get(node.id, 0)
-        context = filters.Context(
-            self._state, request.spec, self._now_ms, on_node, dict(request.avoid)
-        )
+        context = filters.context_of(self._state, request, self._now_ms)
+        context = msgspec.structs.replace(context, on_node=on_node)
         checks = (filters.rejected_here, filters.max_per_node, filters.dynamic_ports)
         return next(filters.reasons(context, node, capacity_filters=checks), None) is None
 

@@ -27,7 +27,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.storage.anonymous import keeps_volume_at
 from cube.model.task import Task
 from cube.scheduler import filters, score
-from cube.scheduler.attributes import attribute, satisfies
+from cube.scheduler.attributes import affinities_of, attribute, satisfies
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.ports import binds_published_port
 from cube.scheduler.rollout import forbids_overlap
@@ -262,7 +262,8 @@ class Balance:
             return False
         if not group.spec.resources.fits_in(node.facts.capacity - self._used[node.id]):
             return False
-        context = filters.Context(self._state, group.spec, self._now_ms)
+        platforms = self._state.platforms_of(group.job, group.spec)
+        context = filters.Context(self._state, group.spec, self._now_ms, platforms=platforms)
         found = filters.reasons(
             context, node, accepting=(), capacity_filters=(filters.dynamic_ports,)
         )
@@ -343,9 +344,7 @@ def _group(job: Job, name: str, spec: GroupSpec, tasks: Sequence[Task]) -> _Grou
 
 
 def _affinity_score(spec: GroupSpec, node: Node) -> int:
-    return sum(
-        affinity.weight for affinity in spec.placement.affinities if satisfies(node, affinity)
-    )
+    return sum(affinity.weight for affinity in affinities_of(spec) if satisfies(node, affinity))
 
 
 def _next_moves(balance: Balance) -> list[Move]:

@@ -20,7 +20,7 @@ from cube.model.reasons import StopReason, TaskReason
 from cube.model.resources import Resources
 from cube.model.units import format_duration
 from cube.scheduler import filters
-from cube.scheduler.advice import advice, start_failure_advice
+from cube.scheduler.advice import advice, platform_advice, start_failure_advice
 from cube.scheduler.handover import Writer, Writers
 from cube.scheduler.liveness import brake_warning, braked
 from cube.scheduler.locality import describe_location, local_volumes, unavailable_reason
@@ -71,6 +71,7 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     summary = f"{count} cannot be placed: {cause}{after}"
     # cube.manager.suggestions finds further remedies by simulating changes.
     hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
+    hints = hints or _platform_hints(view, explained)
     if request.only_on:
         hints = (*hints, *restore_hints(view, slots))
     return view.make(
@@ -79,9 +80,7 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
 
 
 def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
-    context = filters.Context(
-        view.state, view.group, view.now_ms, request.on_node, dict(request.avoid)
-    )
+    context = filters.context_of(view.state, request, view.now_ms)
     nodes = sorted(view.state.nodes.values(), key=lambda node: (node.name, node.id))
     if request.only_on:
         only = set(request.only_on)
@@ -157,7 +156,8 @@ def _volume_locations(view: GroupView, request: PlacementRequest) -> list[str]:
 
 def on_each_node(view: GroupView) -> list[NodeExplanation]:
     """Return, for each node, the obstacles to placing one more task of the group."""
-    context = filters.Context(view.state, view.group, view.now_ms)
+    platforms = view.state.platforms_of(view.job, view.group)
+    context = filters.Context(view.state, view.group, view.now_ms, platforms=platforms)
     nodes = sorted(view.state.nodes.values(), key=lambda node: (node.name, node.id))
     return [
         NodeExplanation(node.id, node.name, tuple(filters.reasons(context, node))) for node in nodes
@@ -168,12 +168,21 @@ def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
     """Yield an explanation if a group should run on every node but no node is suitable."""
     if not view.job.spec.is_everywhere(view.group):
         return
-    if any(filters.is_suitable_for(view.group, node) for node in view.state.nodes.values()):
+    if filters.nodes_of_everywhere(view.state, view.job, view.group, view.tasks):
         return
     explained = on_each_node(view)
     slots = (max(view.slots, default=-1) + 1,)
     summary = f"{view.name} runs on every node that suits it, and none does: {tally(explained)}"
-    yield view.make(slots, ExplanationKind.UNPLACED, summary, nodes=explained)
+    hints = _platform_hints(view, explained)
+    yield view.make(slots, ExplanationKind.UNPLACED, summary, nodes=explained, hints=hints)
+
+
+def _platform_hints(view: GroupView, explained: Sequence[NodeExplanation]) -> tuple[str, ...]:
+    """Return advice if the architecture is the only obstacle on some node."""
+    for entry in explained:
+        if [reason.code for reason in entry.reasons] == [Obstacle.PLATFORM]:
+            return platform_advice(view.name, view.state.nodes[entry.node_id].processor.native)
+    return ()
 
 
 def tally(explained: Sequence[NodeExplanation]) -> str:

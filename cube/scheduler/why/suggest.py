@@ -69,7 +69,7 @@ def candidates(state: ClusterState, now_ms: int, request: PlacementRequest) -> l
     """
     if _is_rejected_everywhere(state, request):
         return []
-    context = filters.Context(state, request.spec, now_ms, request.on_node, dict(request.avoid))
+    context = filters.context_of(state, request, now_ms)
     only = set(request.only_on)
     node_obstacles = [
         _Obstacles(node, frozenset(reason.code for reason in filters.reasons(context, node)))
@@ -456,7 +456,10 @@ class _Search:
             if label is not None:
                 labels[label[0]] = label[1]
         size = Resources(need.cpu_milli * count, need.memory_bytes * count, need.disk_bytes * count)
-        like = self.seen[0].node.facts if self.seen else None
+        able = (one for one in self.seen if Obstacle.PLATFORM not in one.codes)
+        like = next(able, self.seen[0]).node.facts if self.seen else None
+        is_mixed = any(Obstacle.PLATFORM in one.codes for one in self.seen)
+        kind = f"another {like.attributes.get('node.arch', '')}" if like and is_mixed else "a"
         facts = NodeFacts(
             id=NEW_NODE,
             name=NEW_NODE,
@@ -479,7 +482,7 @@ class _Search:
         amounts = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
         free = f" with {amounts} free" if parts else ""
         flags = "".join(f" --label {key}={value}" for key, value in sorted(labels.items()))
-        description = f"add a node{free}: cube agent --join HOST:PORT{flags}"
+        description = f"add {kind} node{free}: cube agent --join HOST:PORT{flags}"
         yield Remedy(c.RegisterNode(facts), description, (ADD, 0))
 
     # Capacity calculations

@@ -8,6 +8,7 @@ from cube.model.cluster import ClusterState, Job, in_mesh, port_key
 from cube.model.commands import DeleteJob, SubmitJob
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
+from cube.model.images.platforms import mismatch
 from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
 from cube.model.levels import NAMES_SHOWN_MAX, spec_for_level
@@ -186,7 +187,22 @@ def _problems(state: ClusterState) -> list[_Problem]:
         why = "" if last is None else last.message or last.reason
         reasons = (Reason("proxy", why),) if why else ()
         return [(f"no task of {INGRESS_JOB} serves", reasons, (f"cube why {INGRESS_JOB}",))]
-    return _ports_taken(state)
+    return [*_foreign_nodes(state, proxies), *_ports_taken(state)]
+
+
+def _foreign_nodes(state: ClusterState, proxies: Job) -> list[_Problem]:
+    """Report the nodes that have no proxy because its image is for another architecture."""
+    reasons = tuple(
+        Reason("proxy", f"{node.name}: {why}")
+        for group in proxies.spec.groups.values()
+        if (platforms := state.platforms_of(proxies, group))
+        for node in sorted(state.nodes.values(), key=lambda node: node.name)
+        if node.status is not NodeStatus.LEFT
+        and (why := mismatch(platforms, group.docker.platform, node.processor))
+    )
+    hint = "cube cluster settings ingress_image=IMAGE    with an image for all architectures"
+    summary = f"not served by {len(reasons)} of {len(state.nodes)} nodes"
+    return [(summary, reasons, (hint,))] if reasons else []
 
 
 def _why_missing(state: ClusterState) -> _Problem:

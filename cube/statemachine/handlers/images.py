@@ -17,6 +17,7 @@ from types import MappingProxyType
 import msgspec
 
 from cube.model.cluster import Job, JobVersion
+from cube.model.commands import SubmitJob
 from cube.model.images.references import digest_in, is_digest
 from cube.model.images.repository import has, resolve_tag
 from cube.model.job import JobSpec
@@ -72,6 +73,13 @@ def pins_for_restart(draft: Draft, newest: JobVersion) -> dict[str, str]:
     """
     found = pins(draft, newest.spec, newest)
     return {image: digest for image, digest in found.items() if image not in newest.looked_up}
+
+
+def platforms(body: SubmitJob, newest: JobVersion | None) -> dict[str, tuple[str, ...]]:
+    """Return the known platforms of the submitted job's external images, by image name."""
+    known = {**({} if newest is None else newest.platforms), **body.platforms}
+    used = sorted({group.image for group in body.spec.groups.values()})
+    return {image: known[image] for image in used if image in known}
 
 
 def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:

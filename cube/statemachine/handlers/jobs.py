@@ -55,6 +55,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         origin=body.origin,
         digests=pins,
         pinned=tuple(pins),
+        platforms=images.platforms(body, newest),
     )
     if job is None:
         if draft.job_count() >= JOBS_MAX:
@@ -77,6 +78,10 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     wanted = msgspec.structs.replace(
         with_current_counts(job, wanted), generation=job.versions[-1].generation, edits=body.edits
     )
+    if _is_same(wanted, job.versions[-1]) and wanted.platforms != job.versions[-1].platforms:
+        learned = msgspec.structs.replace(job.versions[-1], platforms=wanted.platforms)
+        job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
+        draft.put_job(job, "platforms_found")  # the event wakes the scheduler
     if _is_same(wanted, job.versions[-1]) and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
     if job.spec.type is not body.spec.type:

@@ -65,6 +65,7 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         uses=stored.uses_of(draft, spec),
         digests=newest.digests,
         pinned=newest.pinned,
+        platforms=newest.platforms,
         format=newest.format,
     )
     child = Job(

@@ -153,6 +153,7 @@ def _version_of_run(draft: Draft, job: Job, spec: JobSpec) -> JobVersion:
         digests=newest.digests,
         pinned=newest.pinned,
         looked_up=newest.looked_up,
+        platforms=newest.platforms,
         format=newest.format,
     )
 

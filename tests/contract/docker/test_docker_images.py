@@ -22,7 +22,7 @@ from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.image_cases import ImageContract
-from tests.e2e.registry import Registry, registry
+from tests.e2e.registry import NATIVE, Registry, registry
 
 pytestmark = pytest.mark.docker
 
@@ -213,6 +213,41 @@ async def test_tag_is_resolved_to_digest_without_pulling(rig: DockerRig, store: 
         await driver.digest_of(image, "")
     assert await driver.digest_of(image, "reader:word") == first
     assert all(image not in entry.names for entry in await driver.images())
+
+
+@pytest.mark.parametrize("is_index", [False, True])
+async def test_image_for_another_architecture_is_refused_with_both_names(
+    rig: DockerRig, store: Registry, is_index: bool
+) -> None:
+    if is_index:
+        store.push_variants("app", "1", "s390x")
+    else:
+        store.push("app", "1", "one", architecture="s390x")
+    image = f"{store.address}/app:1"
+    assert isinstance(rig.driver, ImageStore)
+    assert await rig.driver.platforms_of(image, "") == ("linux/s390x",)
+    for _ in range(2):  # the second time, the engine may have the image
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(launch_with_image(rig, image))
+        assert (failed.value.code, failed.value.transient) == ("image_platform", False)
+        assert f"is for linux/s390x, but the node is linux/{NATIVE}" in failed.value.message
+
+
+async def test_variant_that_the_job_asks_for_runs_if_the_host_emulates_it(
+    rig: DockerRig, store: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.push_variants("app", "1", NATIVE, "s390x")
+    native = launch_with_image(rig, f"{store.address}/app:1")
+    foreign = msgspec.structs.replace(
+        launch_with_image(rig, native.image), docker=DockerOptions(platform="linux/s390x")
+    )
+    with pytest.raises(DriverFailed, match="has no emulator"):
+        await rig.driver.prepare(foreign)
+    monkeypatch.setattr(
+        "cube.drivers.docker.engine.engine.emulated_platforms", lambda: ["linux/s390x"]
+    )
+    await rig.restart()
+    assert (await run_and_read(rig, foreign))[1] == "s390x"
 
 
 async def test_digest_in_image_reference_takes_precedence_over_tag(

@@ -163,6 +163,11 @@ class RejectingEngine:
             raise DriverFailed("engine_down", "not responding", transient=True)
         return [ImageSeen(id=one, names=(f"{one}:1",)) for one in self.ids]
 
+    async def platforms_of(
+        self, image: str, login: str, *, is_anonymous: bool = False
+    ) -> tuple[str, ...]:
+        return ()
+
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         raise AssertionError(image)
 

@@ -55,6 +55,7 @@ placement.affinities = [{ attribute = "node.name", value = "n1" }]
 [groups.site]
 image = "nginx"
 docker.volumes = ["/data"]
+docker.platform = "linux/arm64"
 ingress = "a.org"
 ingress_image_port = true
 ingress_tls = true

@@ -54,7 +54,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
         device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop metadata""",
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
-        tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes""",
+        tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges volumes
+        platform""",
     ),
     s.PortSpec: ("host any_host publish count protocol", "target address"),
     s.MountSpec: (

@@ -122,7 +122,9 @@ def deployment_view(
         is_gated = is_newest and deployment.is_open and job.is_gated(name)
         count, canaries = group.count, group.canaries
         if spec is not None and spec.is_everywhere(group):
-            count = count_everywhere(state, group, [task for task in tasks if task.group == name])
+            count = count_everywhere(
+                state, job, group, [task for task in tasks if task.group == name]
+            )
             canaries = min(count, canaries)
         view = _group_view(by_group.get(name, ()), count, canaries, is_gated)
         groups[name] = view

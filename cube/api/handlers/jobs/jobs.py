@@ -24,7 +24,7 @@ from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem
 from cube.api.explanations import with_hidden_obstacles, without_promises
 from cube.api.handlers import images
-from cube.api.handlers.jobs import tags
+from cube.api.handlers.jobs import platforms, tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
@@ -164,7 +164,10 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         format_, origin = newest.format, newest.origin
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
-    resolved = await tags.ask(call, spec, same)
+    resolved, offered = await asyncio.gather(
+        tags.ask(call, spec, same), platforms.look_up(call, spec)
+    )
+    notes = (*notes, *map(advice, platforms.warnings(call.state, spec, offered)))
     body = commands.SubmitJob(
         spec=spec,
         new_id=JobId(call.api.new_id()),
@@ -176,6 +179,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         may_restore_groups=True,
         same_images=same,
         tags=resolved.digests,
+        platforms=offered,
     )
     with advising(advice):
         taken = await take_over(call, await find_compose_data(call, spec, project), body)

@@ -17,7 +17,7 @@ from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
-from cube.api.handlers.jobs import tags
+from cube.api.handlers.jobs import platforms, tags
 from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job, refused_sites
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
@@ -73,7 +73,10 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         spec = hidden
         notes = (*notes, NOT_COMPARED) if call.state.job_named(spec.name) else notes
     same = () if edited is None else edited.same_images
-    resolved = await tags.ask(call, spec, same)
+    resolved, offered = await asyncio.gather(
+        tags.ask(call, spec, same), platforms.look_up(call, spec)
+    )
+    notes = (*notes, *map(advice, platforms.warnings(call.state, spec, offered)))
     data = await adoption.find_compose_data(call, spec, project)
     notes = (*notes, *map(advice, resolved.notes), *data.sentences, *data.warnings)
     if (obstacle := data.obstacle()) is not None:
@@ -86,6 +89,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         format=COMPOSE if project else "",
         same_images=same,
         tags=resolved.digests,
+        platforms=offered,
     )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:

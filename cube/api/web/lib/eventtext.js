@@ -7,6 +7,7 @@ const JOB = {
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_kept: "keeps data in an anonymous volume",
   volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
+  platforms_found: "has images whose platforms are now known",
   volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup", volume_failed_over: "runs on the standby copy of its volume",
   autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have", run_removed: "run was removed",
 };

@@ -21,6 +21,7 @@ import docker
 import docker.errors
 import docker.utils
 
+from cube.drivers.docker.engine.emulators import emulated_platforms
 from cube.drivers.docker.engine.failures import (
     ENGINE_ERRORS,
     NO_RUNTIME,
@@ -33,6 +34,7 @@ from cube.drivers.docker.engine.operations import timed
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.engine.transport import connect
 from cube.model.errors import DriverFailed
+from cube.model.images.platforms import EMULATES
 from cube.model.launch import ROOT_FACT
 
 log = logging.getLogger(__name__)
@@ -158,7 +160,8 @@ class Engine:
         """
         if not self._facts or self._loop.time() - self._facts_at >= FACTS_S:
             self._facts_at = self._loop.time()
-            self._facts = await self.call(_read_facts)
+            is_local = not self.address.startswith(("tcp:", "http:", "https:", "ssh:"))
+            self._facts = await self.call(partial(_read_facts, is_local=is_local))
         return self._facts
 
     @contextlib.asynccontextmanager
@@ -337,9 +340,11 @@ def _userns(security: Iterable[str]) -> str:
     return next((name for name in names if name in ("userns", "rootless")), "")
 
 
-def _read_facts(client: Client) -> dict[str, str]:
+def _read_facts(client: Client, *, is_local: bool) -> dict[str, str]:
     info = client.info()
+    emulated = emulated_platforms() if is_local else []
     return {
+        **({EMULATES: ",".join(emulated)} if emulated else {}),
         "version": str(info.get("ServerVersion", "")),
         "api_version": str(client.api_version),
         "cgroup": str(info.get("CgroupVersion", "")),

@@ -12,6 +12,7 @@ import docker.errors
 import requests
 import urllib3
 
+from cube.model.diagnostics.refusals import IMAGE_PLATFORM
 from cube.model.errors import DriverFailed
 
 # This length fits the engine's longest useful message. A limit is needed because messages are
@@ -40,8 +41,8 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
      "check the image's name"),
     ("no basic auth credentials|unauthorized|authentication required|403 forbidden|resource is denied",
      "image_denied", False, "the registry requires a login"),
-    ("no matching manifest|not (match|provide) the (specified|detected) .*platform", "image_platform",
-     False, "the image is for another architecture"),
+    ("no matching manifest|no match for platform|not (match|provide) the (specified|detected) .*platform",
+     IMAGE_PLATFORM, False, "the image is for another architecture"),
     ("toomanyrequests|too many requests", "pull_failed", True, "rate limited by the registry"),
     ("mac to .*address already in use", "still_running", True, "an earlier container still has it"),
     ("port is already allocated|address already in use", "port_taken", False, ""),
@@ -165,7 +166,7 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
     if _UNREACHABLE.search(lowered):
         return DriverFailed("registry_unreachable", message, transient=True)
     known = explain(text)
-    if known is not None and known[0] == "disk_full":
+    if known is not None and known[0] in ("disk_full", IMAGE_PLATFORM):
         return DriverFailed(known[0], f"{message} ({known[2]})", transient=known[1])
     if _IMAGE_INCOMPLETE.search(lowered):
         message = f"cannot pull {image} from this cluster: no node that responds has all of it"
