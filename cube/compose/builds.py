@@ -25,7 +25,6 @@ _NEEDS_BUILDKIT = frozenset(
         "additional_contexts",
         "entitlements",
         "no_cache_filter",
-        "platforms",
         "provenance",
         "sbom",
         "secrets",
@@ -56,8 +55,11 @@ def read_build(
     section = ComposeSection(service.reading, service.at("build"), "build", tree)
     context = section.text("context") or "."
     flags, variables = _flags(section, context), dict[str, str]()
-    if "--platform" not in flags and (platform := service.text("platform")):
-        flags += ["--platform", platform]
+    # As in Docker Compose, the service's `platform` is the one that runs, so no other is built.
+    platform = service.text("platform")
+    platforms = section.words("platforms") or ()
+    if platform and platform != "linux":
+        platforms = [platform]
     flags += _secrets(section, secrets, variables)
     buildkit = [key for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)]
     if "--cache-to" in flags:
@@ -76,6 +78,7 @@ def read_build(
         buildkit=tuple(map(section.at, buildkit)),
         variables=tuple(variables.items()),
         is_named=service.has("image"),
+        platforms=tuple(platforms),
     )
 
 
@@ -107,8 +110,6 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
         for entry in section.words(key) or ():
             flags += [flag, entry]
     flags += _cache_exports(section)
-    if platforms := section.words("platforms"):
-        flags += ["--platform", ",".join(platforms)]
     for name, value in _pairs(section, "ssh"):
         flags += ["--ssh", f"{name}={value}" if value else name]
     return flags + _ulimits(section)

@@ -59,6 +59,7 @@ class Build(msgspec.Struct, frozen=True):
     variables: tuple[tuple[str, str], ...] = ()  # environment variables that supply build secrets
     # True if the service has an explicit `image`, which may therefore exist in a registry
     is_named: bool = False
+    platforms: tuple[str, ...] = ()  # as the file names them; by default, the nodes decide
 
     def __repr__(self) -> str:
         return f"Build({' '.join(self.services)}: {' '.join(self.images)})"

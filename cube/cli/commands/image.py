@@ -186,12 +186,16 @@ def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
         from cube.cli.images.push import send
 
         send(settings, names)
-        example = names[0]
+        pushed = list(names)
     else:
         from cube.cli.images.archive import send_archive
 
-        example = send_archive(settings, file, names)
-    note(f"next: cube run --image {example}   cube image ls")
+        pushed = send_archive(settings, file, names)
+    from cube.cli.images.platforms import warn_if_foreign
+
+    for name in pushed:
+        warn_if_foreign(settings.client, name)
+    note(f"next: cube run --image {pushed[0]}   cube image ls")
 
 
 def _is_archive(name: str) -> bool:

@@ -183,6 +183,7 @@ class ReadJob(NamedTuple):
     has_processes: bool = False
     project: str = ""
     to_send: tuple[BundleToSend, ...] = ()
+    spec: JobSpec | None = None
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -221,6 +222,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         has_processes,
         composed.project,
         composed.to_send,
+        composed.spec,
     )
 
 

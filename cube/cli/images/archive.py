@@ -285,10 +285,10 @@ def _strip_hub_prefix(name: str) -> str:
     return name.removeprefix(prefix)
 
 
-def send_archive(settings: Settings, file: str, names: Sequence[str]) -> str:
+def send_archive(settings: Settings, file: str, names: Sequence[str]) -> list[str]:
     """Push the named images from an archive, or all of its images if no names are given.
 
-    Return the name of the first image. May raise CommandError, ApiProblem or NoAgent.
+    Return their names. May raise CommandError, ApiProblem or NoAgent.
     """
     with _opened(file) as opened:
         return _send(settings, opened, "standard input" if file == "-" else file, names)
@@ -310,8 +310,8 @@ def send_saved(settings: Settings, image: str) -> None:
             _send(settings, archive, f"what docker save {image} wrote", [image])
 
 
-def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> str:
-    """Push the selected images and return the name of the first image.
+def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> list[str]:
+    """Push the selected images and return their names.
 
     `what` identifies the archive in error messages.
     """
@@ -333,7 +333,7 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
         raise CommandError(
             USAGE, f"{what} is not an archive of images that can be read", str(error), hint
         ) from None
-    return next(iter(chosen))
+    return list(chosen)
 
 
 def _select_images(saved: SavedImages, names: Sequence[str]) -> dict[str, Descriptor]:

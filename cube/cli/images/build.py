@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Sequence
+from http import HTTPStatus
 from pathlib import Path
 
 from cube.cli.context import Settings
@@ -15,13 +16,22 @@ from cube.cli.files.read_gate import project_environment
 from cube.cli.images import engine
 from cube.cli.images.build_order import bases_first
 from cube.cli.images.build_paths import check_build
+from cube.cli.images.platforms import Builder, choose, find_builder, left_out, nodes_for, processor
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, cluster_image_name
 from cube.cli.output import note
+from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
+from cube.model.images.platforms import runs_on
 from cube.model.images.repository import split_own
+from cube.model.job import JobSpec
+from cube.model.parsing.addresses import split_address
+from cube.model.units import listed
+from cube.model.views.nodes import NodeView
+from cube.model.views.tasks import TaskView
 
+NODES_SHOWN = 5
 # Attestations contain the build time, so every build would get a new digest and cause all tasks to
 # be replaced.
 _REPRODUCIBLE_ENV = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
@@ -31,19 +41,27 @@ _WITHOUT_GIT = {"BUILDX_GIT_INFO": "0", "BUILDX_GIT_LABELS": "0", "GIT_ALLOW_PRO
 
 
 def ensure_images(
-    settings: Settings, files: JobFiles, builds: Sequence[Build], *, is_built: bool
+    settings: Settings,
+    files: JobFiles,
+    builds: Sequence[Build],
+    spec: JobSpec | None = None,
+    *,
+    is_built: bool,
 ) -> None:
     """Ensure that images exist for all services that have a `build` key.
 
-    If `is_built` is True, build and push new images. May raise CommandError, ApiProblem or NoAgent.
+    If `is_built` is True, build and push new images, for the nodes that may run the job `spec`. May
+    raise CommandError, ApiProblem or NoAgent.
     """
     if is_built:
-        _build(settings, files, builds)
+        _build(settings, files, builds, spec)
     else:
         _check_built(settings, files, builds)
 
 
-def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None:
+def _build(
+    settings: Settings, files: JobFiles, builds: Sequence[Build], spec: JobSpec | None
+) -> None:
     if not files.are_compose or not builds:
         reason = "has no service with `build`" if files.are_compose else "is a job file"
         what = f"nothing to build: {files.names[0]} {reason}"
@@ -62,9 +80,89 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
     check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)
+    builder = find_builder()
+    nodes, tasks = ([], []) if spec is None else _nodes_and_tasks(settings.client, spec.name)
     for build in bases_first(builds, directory):
-        _run(build, directory)
+        named = {} if spec is None else spec.groups
+        groups = {name: group for name, group in named.items() if group.image in build.images}
+        homes = {
+            task.node_name or "" for task in tasks if task.group in groups and task.desired == "run"
+        }
+        candidates = nodes_for(list(groups.values()), nodes)
+        platforms = choose(build.platforms, candidates, homes, builder)
+        _build_for(build, platforms, directory, _elsewhere(files, platforms, builder, candidates))
+        if len(platforms) != len(build.platforms):
+            _note_left_out(build, platforms, builder, candidates)
     send(settings, images)
+
+
+def _nodes_and_tasks(client: Client, job: str) -> tuple[list[NodeView], list[TaskView]]:
+    """Return the nodes, and the job's tasks if their places matter for the choice of platforms."""
+    nodes = client.nodes()
+    if len({processor(node).native for node in nodes}) < 2:
+        return nodes, []
+    try:
+        return nodes, client.tasks(job)
+    except ApiProblem as problem:
+        if problem.status != HTTPStatus.NOT_FOUND:
+            raise
+        return nodes, []
+
+
+def _elsewhere(
+    files: JobFiles, platforms: Sequence[str], builder: Builder, nodes: Sequence[NodeView]
+) -> tuple[str, str]:
+    """Return a likely cause and a remedy for a failed build, if the builder lacks an emulator."""
+    foreign = next((one for one in platforms if not builder.can_run(one)), None)
+    if foreign is None:
+        return "", ""
+    cause = (
+        f"this Docker Engine is {builder.native}, and cannot run the programs of {foreign} "
+        "without an emulator"
+    )
+    hints = [
+        f"DOCKER_HOST=ssh://root@{node.public or split_address(node.http_address)[0]} cube run --build "
+        f"{files.words()}    (builds on {node.name})"
+        for node in nodes
+        if node.status == "ready" and processor(node).can_run(foreign)
+    ]
+    return cause, "\n".join([*hints[:1], "apt-get install qemu-user-static    (an emulator)"])
+
+
+def _build_for(
+    build: Build, platforms: Sequence[str], directory: Path, elsewhere: tuple[str, str]
+) -> None:
+    """Build an image, and check that it has the platform that was asked for."""
+    services, (cause, hint) = ", ".join(build.services), elsewhere
+    flags = ["--platform", ",".join(platforms)] if platforms else []
+    note(f"building {services}" + (f" for {', '.join(platforms)}" if platforms else ""))
+    # The classic builder may reuse steps that it has cached for another platform.
+    for more in ([], ["--no-cache"]):
+        if code := _run(build, [*flags, *more], directory):
+            why = f"docker build exited with code {code}; its output is above"
+            raise CommandError(FAILED, f"cannot build {services}", f"{why}\n{cause}".strip(), hint)
+        built = engine.platform_of(build.images[0]) if len(platforms) == 1 else ""
+        if not built or runs_on(built, platforms[0]):
+            return
+        note(f"the image came out as {built}" + ("" if more else "; building without the cache"))
+    raise CommandError(
+        FAILED,
+        f"cannot build {services} for {platforms[0]}",
+        f"its base image is for {built}",
+        hint or "check the FROM lines of its Dockerfile",
+    )
+
+
+def _note_left_out(
+    build: Build, platforms: Sequence[str], builder: Builder, nodes: Sequence[NodeView]
+) -> None:
+    if unserved := left_out(platforms, nodes):
+        names = listed(sorted(node.name for node in unserved), NODES_SHOWN)
+        lacks = "an emulator" if builder.holds_several else "buildx and the containerd image store"
+        note(
+            f"warning: {', '.join(build.services)} will not run on {names}: to build for "
+            f"{processor(unserved[0]).native} as well, this Docker Engine needs {lacks}"
+        )
 
 
 def _check_buildkit(builds: Sequence[Build]) -> None:
@@ -80,9 +178,9 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
         )
 
 
-def _run(one: Build, directory: Path) -> None:
-    """Run `docker build` and stream its output to stderr."""
-    argv = ["docker", "build", *one.flags]
+def _run(one: Build, flags: Sequence[str], directory: Path) -> int:
+    """Run `docker build`, stream its output to stderr, and return its exit code."""
+    argv = ["docker", "build", *one.flags, *flags]
     for image in (*one.images, *one.tags):
         argv += ["--tag", image]
     if one.dockerfile:
@@ -93,8 +191,6 @@ def _run(one: Build, directory: Path) -> None:
         **_WITHOUT_GIT,
         **dict(one.variables),
     }
-    services = ", ".join(one.services)
-    note(f"building {services}")
     try:
         done = subprocess.run(
             [*argv, "--", one.context],
@@ -106,9 +202,7 @@ def _run(one: Build, directory: Path) -> None:
         )
     except OSError as error:
         raise engine.no_docker(error) from None
-    if done.returncode:
-        why = f"docker build exited with code {done.returncode}; its output is above"
-        raise CommandError(FAILED, f"cannot build {services}", why)
+    return done.returncode
 
 
 def _check_built(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None:

@@ -77,6 +77,12 @@ def count_layers(image: str) -> int:
     raise no_engine(done.stderr)
 
 
+def platform_of(image: str) -> str:
+    """Return the platform of a local image, or "" if the engine does not tell."""
+    text = docker("image", "inspect", "--format", "{{.Os}}/{{.Architecture}}", image).stdout.strip()
+    return text if all(text.split("/")) else ""
+
+
 def check() -> None:
     """Raise CommandError if `docker` is not installed or the engine does not respond."""
     done = docker("version", "--format", "{{.Server.Version}}")

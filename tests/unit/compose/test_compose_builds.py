@@ -39,7 +39,6 @@ def built(tree: object, **service: Any) -> Build:
         ({"target": "t", "network": "none"}, ["--target", "t", "--network", "none"]),
         ({"shm_size": "1m"}, ["--shm-size", "1048576"]),
         ({"no_cache": True, "pull": "true"}, ["--no-cache", "--pull"]),
-        ({"platforms": ["linux/amd64", "linux/arm64"]}, ["--platform", "linux/amd64,linux/arm64"]),
         ({"ssh": ["default"]}, ["--ssh", "default"]),
         ({"ssh": {"key": "~/k"}}, ["--ssh", "key=~/k"]),
         ({"ulimits": {"nofile": 9, "nproc": {"soft": 1, "hard": 2}}},
@@ -59,7 +58,9 @@ def test_service_runs_the_image_that_its_build_produces() -> None:
     assert built(".").images == ("shop-web",)
     named = built(".", image="acme/web:${TAG:-1}")
     assert (named.images, named.is_named) == (("acme/web:1",), True)
-    assert built(".", platform="linux/arm64").flags == ("--platform", "linux/arm64")
+    both = {"platforms": ["linux/amd64", "linux/arm64"]}
+    assert built(both).platforms == ("linux/amd64", "linux/arm64")
+    assert built(both, platform="linux/arm64").platforms == ("linux/arm64",)
     found = composed({"services": {"My_App": {"build": "."}}})
     assert found.spec.groups["my-app"].image == "shop-my_app" == found.builds[0].images[0]
     assert not found.warnings

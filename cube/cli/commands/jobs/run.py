@@ -147,7 +147,7 @@ def _prepare(
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images
 
-        ensure_images(settings, files, read.builds, is_built=new.is_built)
+        ensure_images(settings, files, read.builds, read.spec, is_built=new.is_built)
     if read.to_send:
         from cube.cli.images.bundles import send_bundles
 
