@@ -71,7 +71,7 @@ PUBLIC = {
     "Hook": "user working_dir",
     "DockerOptions": """network_mode cap_add cap_drop devices gpus security_opt dns extra_hosts hostname
         pull registry_secret sysctls group_add dns_opt dns_search domainname device_cgroup_rules pid ipc
-        uts cgroup userns_mode volumes""",
+        uts cgroup userns_mode volumes platform""",
     "Ulimit": "name",
     "Placement": "spread_over",
     "Constraint": "attribute value",
