@@ -69,7 +69,7 @@ class BlobKeeper:
         self.full = ""
         self.store = store
         self.transfers = BlobTransfers(store, peers, members)
-        self.copies = BlobCopies(store, peers, members)
+        self.copies = BlobCopies(store, peers, members, self.hold)
         self._peers = peers
         self._members = members
         self._clock = clock

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from cube.asyncutil.single_flight import SingleFlight
 from cube.images.blob_members import BlobMembers
@@ -28,7 +28,14 @@ STALLED_MAX = 3
 class BlobCopies:
     """A replicator that copies each blob to the nodes that should store it."""
 
-    def __init__(self, store: BlobStore, peers: BlobPeers, members: BlobMembers) -> None:
+    def __init__(
+        self,
+        store: BlobStore,
+        peers: BlobPeers,
+        members: BlobMembers,
+        hold_here: Callable[[str, HoldRequest], Awaitable[Holding]],
+    ) -> None:
+        self._hold_here = hold_here
         self._store = store
         self._peers = peers
         self._members = members
@@ -113,8 +120,10 @@ class BlobCopies:
         request = HoldRequest(blob.size_bytes, source)
         arrived_bytes, stalled = 0, 0
         while True:
-            address = self._members.address(node)
-            held = await self._peers.hold(address, blob.digest, request)
+            if node == self._members.me:  # behind NAT, it may be unable to reach its own address
+                held = await self._hold_here(blob.digest, request)
+            else:
+                held = await self._peers.hold(self._members.address(node), blob.digest, request)
             if held.is_whole or held.refusal:
                 return held
             stalled = 0 if held.arrived_bytes > arrived_bytes else stalled + 1

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cube.images.blob_keeper import UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
@@ -78,6 +79,11 @@ async def test_node_stores_second_copy_of_blob_itself_when_no_other_node_can_sto
     digest, count = next(candidate for candidate in digests.items() if not second.has(candidate[0]))
     await first.die()
     three.world.do(c.SetNodeStatus(TERM, first.id, NodeStatus.DOWN))
+    # Behind NAT, a node cannot reach its own address.
+    hidden = msgspec.structs.replace(
+        three.world.state.nodes[second.id].facts, http_address="127.0.0.1:1"
+    )
+    three.world.do(c.RegisterNode(hidden))
     assert await second.blobs.secure([Blob(digest, count)]) == Secured(2)
     assert second.has(digest)
 
