@@ -85,6 +85,13 @@ def test_loopback_port_is_bound_and_advertised_on_loopback() -> None:
     assert launch.env["CUBE_ADDR_DB"] == "127.0.0.1:5432"
 
 
+@pytest.mark.parametrize(("driver", "told"), [("process", "192.168.1.2"), ("docker", "10.0.0.1")])
+def test_ports_behind_nat_are_bound_to_the_local_address(driver: str, told: str) -> None:
+    launch = launch_of(driver, msgspec.structs.replace(NODE, local="192.168.1.2"))
+    assert {port.address for port in launch.ports} == {"192.168.1.2"}
+    assert launch.env["CUBE_ADDR_DNS"] == f"{told}:20002"
+
+
 def test_ipv6_address_in_task_environment_is_bracketed() -> None:
     node = msgspec.structs.replace(NODE, advertise="fd00::1")
     assert launch_of("process", node).env["CUBE_ADDR_DNS"] == "[fd00::1]:20002"
