@@ -62,6 +62,8 @@ def awaits_image(state: ClusterState, job: Job, task: Task) -> bool:
     digest = digest_in(group.image) or job.versions[-1].digests.get(group.image, "")
     if old is None or old.image != group.image or digest != task.image_digest:
         return True
+    if old.docker.platform != group.docker.platform:
+        return True
     return not digest and group.docker.pull == "always"
 
 

@@ -216,15 +216,20 @@ def nodes_of_everywhere(
 
     A node that has one of the group's `tasks` counts even if it cannot run the newest image. An
     update to such an image then fails and is rolled back, instead of stopping the tasks for good.
+    Only a change of the job's `platform` to that of other nodes takes the tasks away.
     """
     platforms = state.platforms_of(job, group)
-    used = {task.node_id for task in tasks if task.live or task.stop_reason is StopReason.UPDATE}
-    return [
-        node
-        for node in state.nodes.values()
-        if unsuited(group, node) is None
-        and (node.id in used or can_run_image(group, node, platforms))
-    ]
+    nodes = [node for node in state.nodes.values() if unsuited(group, node) is None]
+    able = {node.id for node in nodes if can_run_image(group, node, platforms)}
+    if len(able) == len(nodes):
+        return nodes
+    used = {
+        task.node_id
+        for task in tasks
+        if (task.live or task.stop_reason is StopReason.UPDATE)
+        and not (able and (job.group_of(task) or group).docker.platform != group.docker.platform)
+    }
+    return [node for node in nodes if node.id in able or node.id in used]
 
 
 def _is_known(node: Node, name: str) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster import ClusterState, Job
 from cube.model.commands import PlannedPull
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType
@@ -33,31 +33,29 @@ def awaited_pulls(state: ClusterState, job: Job, tasks: Iterable[Task]) -> list[
     the image. But a task with nowhere else to go waits even for an image of another architecture.
     Its node refuses that image, so the update fails before any task is stopped.
     """
+    waiting: list[Task] = []
+    foreign: dict[str, list[Task]] = {}
+    for task in tasks:
+        if awaits_image(state, job, task) and (node := state.nodes.get(task.node_id)) is not None:
+            group = job.spec.groups[task.group]
+            if filters.is_suitable_for(group, node, state.platforms_of(job, group)):
+                waiting.append(task)
+            elif not filters.unsuited(group, node):
+                foreign.setdefault(task.group, []).append(task)
+    return waiting + [task for name in foreign for task in _tied(state, job, name, foreign[name])]
 
-    may_move: dict[str, bool] = {}
 
-    def stays(task: Task, node: Node) -> bool:
-        group = job.spec.groups[task.group]
-        platforms = state.platforms_of(job, group)
-        if filters.unsuited(group, node):
-            return False
-        if filters.can_run_image(group, node, platforms):
-            return True
-        if task.group not in may_move:
-            may_move[task.group] = not (group.partner or job.spec.is_everywhere(group)) and any(
-                one.accepts_tasks and filters.is_suitable_for(group, one, platforms)
-                for one in state.nodes.values()
-            )
-        has_data = bool(local_volumes(state, job, task.group, group, task.slot))
-        return has_data or not may_move[task.group]
-
-    return [
-        task
-        for task in tasks
-        if awaits_image(state, job, task)
-        and (node := state.nodes.get(task.node_id)) is not None
-        and stays(task, node)
-    ]
+def _tied(state: ClusterState, job: Job, name: str, tasks: list[Task]) -> list[Task]:
+    """Return those of a group's tasks whose replacements cannot go to another node."""
+    group = job.spec.groups[name]
+    if job.spec.is_everywhere(group):
+        kept = {node.id for node in filters.nodes_of_everywhere(state, job, group, tasks)}
+        return [task for task in tasks if task.node_id in kept]
+    platforms = state.platforms_of(job, group)
+    others = (node for node in state.nodes.values() if node.accepts_tasks)
+    if group.partner or not any(filters.is_suitable_for(group, one, platforms) for one in others):
+        return tasks
+    return [task for task in tasks if local_volumes(state, job, name, group, task.slot)]
 
 
 def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:

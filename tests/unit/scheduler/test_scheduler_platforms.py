@@ -158,6 +158,20 @@ def test_task_that_an_earlier_release_placed_under_an_emulator_keeps_running(
     assert cluster.state.tasks[task.id].live
 
 
+@pytest.mark.parametrize(
+    ("platform", "names"), [(ARM, {"arm1"}), ("linux/s390x", {"amd1", "arm1"})]
+)
+def test_platform_narrows_a_system_job_unless_no_node_has_it(
+    platform: str, names: set[str]
+) -> None:
+    cluster = Mixed("amd1", "arm1")
+    cluster.deploy(web(JobType.SYSTEM))
+    cluster.pulls = platform == ARM
+    cluster.deploy(web(JobType.SYSTEM, docker=DockerOptions(platform=platform)), 60_000)
+    assert set(cluster.where("web").values()) == names
+    assert (cluster.deployment().status is DeploymentStatus.SUCCESSFUL) is cluster.pulls
+
+
 def test_emulator_is_used_only_on_request_and_a_native_node_comes_first() -> None:
     cluster = Cluster(node("amd1", emulates=ARM), node("amd2"))
     spec = web(docker=DockerOptions(platform=ARM))

@@ -582,7 +582,9 @@ class NameConflictEngine:
         self.busy_for = busy_for
         self.started: list[str] = []
 
-    def create_container_from_config(self, config: object, name: str) -> dict[str, str]:
+    def create_container_from_config(
+        self, config: object, name: str, platform: object
+    ) -> dict[str, str]:
         if self.busy_for > 0:
             self.busy_for -= 1
             conflict = requests.Response()
