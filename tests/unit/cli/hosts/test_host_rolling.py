@@ -39,7 +39,9 @@ async def test_reboot_names_the_tasks_that_have_no_stand_in() -> None:
     world.running(job_spec("overlap", web={"update": {"order": "start-first"}}), "n1")
     world.running(job_spec("single"), "n1")
     world.running(job_spec("blog", db=database("posts")), "n1")
-    pinned = database("notes", placement={"constraints": ["node.name == n1"]})
+    pinned = database(
+        "notes", placement={"constraints": [{"attribute": "node.name", "value": "n1"}]}
+    )
     world.running(job_spec("pinned", db=pinned), "n1")
     world.running(job_spec("report", "batch"), "n1")
     world.running(job_spec("away"), "n2")
