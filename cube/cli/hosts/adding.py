@@ -30,7 +30,7 @@ from cube.model.units import plural
 from cube.model.views.nodes import NodeView
 
 PEERS_MAX = 3  # nodes of the cluster that a new host is tested against, and joins through
-INSTALL_TRIES = 5  # `cube agent install` stops waiting after a minute
+INSTALL_RETRIES = 4  # `cube agent install` stops waiting after a minute
 JOIN_TOKEN_LIFETIME = "15m"
 MEMBER_TIMEOUT_S = 30.0
 
@@ -212,11 +212,11 @@ def _install_agent(host: Host, action: str, options: Sequence[str], token: str =
     install = shlex.join([host.program, "agent", "install", *options])
     # An agent left by an earlier attempt would keep using that attempt's token and executable.
     stop = "systemctl stop cube\n" if host.runs_agent else ""
-    for number in range(INSTALL_TRIES):
-        lines = script + ("" if number else stop) + install
-        result = remote.attempt(host.destination, lines, f"{token}\n".encode())
-        if result.code != TIMED_OUT:
-            break
+    data = f"{token}\n".encode()
+    result = remote.attempt(host.destination, script + stop + install, data)
+    for _ in range(INSTALL_RETRIES):
+        if result.code == TIMED_OUT:
+            result = remote.attempt(host.destination, script + install, data)
     if result.code:
         raise remote.failure(host.destination, action, result)
 
