@@ -126,6 +126,7 @@ def login_host(
     """
     own = {
         "etc/passwd": _ACCOUNTS,
+        "etc/systemd/system/cube.service": "",  # this machine may run a real agent
         "etc/ssh/client.pub": (home / "client.pub").read_text(),
         "etc/sudoers": "Defaults secure_path=/usr/bin:/bin\nadmin ALL=(ALL) NOPASSWD: ALL\n",
     }

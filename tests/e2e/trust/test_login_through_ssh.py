@@ -56,7 +56,7 @@ class Hosts:
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     directory = tmp_path_factory.mktemp("ssh")
-    environment = {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "CUBE_DRIVERS_PROCESS_USERS": "root"}
+    environment = {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "CUBE_DRIVERS_PROCESS_ALLOW": "root"}
     cluster = TestCluster(directory, environment, is_secure=True)
     make_keys(directory)
     program = f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -m cube "$@"\n'
@@ -265,7 +265,7 @@ def test_refused_login_leaves_no_token_behind(hosts: Hosts, laptop: Laptop) -> N
         ("ssh://root@one", {}, "Host key verification failed"),
         ("ssh://root@one", {"one": "stranger"}, "REMOTE HOST IDENTIFICATION HAS CHANGED"),
         ("ssh://root@behind", {"one": "stranger", "two": "host"}, "IDENTIFICATION HAS CHANGED"),
-        ("ssh://nobody@one", {"one": "host"}, "Permission denied"),
+        ("ssh://stranger@one", {"one": "host"}, "Permission denied"),
         ("ssh://root@down", {}, "Connection refused"),
         ("ssh://root@one/1", {"one": "host"}, "no agent listens on the host"),
     ],
