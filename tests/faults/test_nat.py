@@ -37,7 +37,7 @@ image = "busybox"
 ingress = ["{SITE}"]
 command = ["sh", "-c", "cd /tmp; head -c {PAGE_BYTES} /dev/zero >index.html; exec httpd -f -p 80"]
 stop_timeout = "100ms"
-constraints = [{{ attribute = "node.name", operator = "==", value = "n2" }}]
+placement.constraints = [{{ attribute = "node.name", operator = "==", value = "n2" }}]
 update.min_healthy = "0s"
 ports.http = {{ target = 80, publish = 8080 }}
 checks = [{{ name = "up", type = "http", port = "http", interval = "200ms" }}]
@@ -85,7 +85,8 @@ def test_failed_join_names_the_remedy_and_its_token_works_once_that_is_applied()
     network = Hosts(4, nat=(1, 2, 3))
     with cluster_on(network) as cluster:
         first, closed, half_open, public = (cluster.add() for _ in range(4))
-        cluster.wait_ready(cluster.start(first, arguments=["--advertise", "192.168.1.2"]))
+        private = ["--advertise", "192.168.1.2", "--public", "10.99.0.1"]
+        cluster.wait_ready(cluster.start(first, arguments=private))
         new_token(cluster, uses=3)
         network.forward(2, [])
         network.forward(3, ["7700/tcp", "7702/tcp"])
@@ -181,7 +182,10 @@ def test_site_is_served_across_hosts_behind_nat_and_then_across_a_vpn(tmp_path: 
         def cube(*args: str) -> str:
             """Run a command on the first host, where it must find the agent by itself."""
             python = ["env", f"CUBE_DATA_DIR={first.directory}", sys.executable]
-            return cluster.run(1, "sh", "-c", '"$@" 2>&1', "-", *python, "-m", "cube", *args)
+            command = network.wrap(1, [*python, "-m", "cube", *args])
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            assert done.returncode == 0, done.stderr
+            return done.stdout + done.stderr
 
         cube("cluster", "settings", f"ingress_image={IMAGE}", "ingress_acme=off")
         (tmp_path / "shop.toml").write_text(JOB)
