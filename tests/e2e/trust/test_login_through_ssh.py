@@ -218,7 +218,8 @@ def test_commands_use_the_next_host_when_one_is_down_or_hangs(hosts: Hosts, lapt
     one, two = laptop.json("context", "show")["addresses"]
     laptop.check_connection(CUBE_ADDR=f"ssh://down,{two}")
     # The shared connection to `one` stays open, but nothing answers on it.
-    for session in hosts.one.sessions():
+    sessions = hosts.one.sessions()
+    for session in sessions:
         with contextlib.suppress(psutil.NoSuchProcess):
             session.suspend()
     laptop.check_connection()
@@ -230,7 +231,9 @@ def test_commands_use_the_next_host_when_one_is_down_or_hangs(hosts: Hosts, lapt
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(laptop.check_connection, CUBE_ADDR=one)
         wait_for("ssh has started", calls.read_text)
-        hosts.one.drop_connections()
+        for session in sessions:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                session.kill()
         waiting.result()
 
 
