@@ -103,6 +103,7 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
 def test_replacing_the_executable_upgrades_agent_without_restarting_tasks(
     built: Path, host: CleanRoot
 ) -> None:
+    host.run("cube version")  # otherwise the next two commands would each unpack a copy
     agent = host.start(AGENT)
     wait_for("a leader", lambda: host.start("cube node ls").wait() == 0)
     host.run(HELLO)

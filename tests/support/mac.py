@@ -10,6 +10,7 @@ import errno
 import os
 import re
 import select
+import selectors
 import signal
 import socket
 import stat
@@ -62,6 +63,7 @@ def imitate() -> None:
             name = re.split("[=>]", requirement)[0].replace("-", "_")
             sys.modules[name] = None  # type: ignore[assignment]
     vars(select)["poll"], vars(sys)["platform"] = Poll, "darwin"
+    vars(selectors)["DefaultSelector"] = selectors.SelectSelector  # it was chosen at import
     sys.addaudithook(_hide_proc)
 
 
