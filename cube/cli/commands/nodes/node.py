@@ -64,7 +64,7 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
         "AGE",
         "LABELS",
     ]
-    header += ["ID", "VERSION", "LEVEL"] if wide else []
+    header += ["ARCH", "ID", "VERSION", "LEVEL"] if wide else []
     rows = []
     for found in nodes:
         status = style.state(found.status)
@@ -92,7 +92,8 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
             age(found.joined_at),
             " ".join(f"{k}={v}" for k, v in sorted(found.labels.items())) or "–",
         ]
-        rows.append(row + ([found.id, found.version, str(found.level)] if wide else []))
+        architecture = clean(found.attributes.get("node.arch", "–"))
+        rows.append(row + ([architecture, found.id, found.version, str(found.level)] if wide else []))
     table(header, rows, spare=("DRIVERS", "AGE"), below="LABELS")
 
 
