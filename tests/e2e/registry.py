@@ -133,6 +133,8 @@ def _layer(content: str) -> bytes:
 def registry() -> Iterator[Registry]:
     class Answer(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        # containerd tries TLS first, and falls back only if the error has a status line.
+        default_request_version = "HTTP/1.0"
 
         def do_GET(self) -> None:
             status, media_type, body = served.answer(
