@@ -9,7 +9,7 @@ from functools import partial
 
 from cube.agent.addresses import cluster_ports
 from cube.agent.base import Base
-from cube.agent.runtime.fatal_errors import Ended
+from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_USAGE, Ended
 from cube.host import entropy
 from cube.model.errors import BadConfig, ConfigError, Unavailable
 from cube.model.ids import ClusterId
@@ -95,7 +95,10 @@ class FirstCertificate:
             with self.answers.listening(bind.address, bind.raft, bind.gossip):
                 refusal = await enrolment.run(addresses, token, base.node_id, base.trust.names)
         except Unreachable as error:
-            raise Ended(str(error), error.why, error.hint) from None
+            # A service must not use the token later, by surprise. Hosts that start together run
+            # unattended, and try again, because their firewalls may not be set up yet.
+            code = EXIT_FAILED if self._config.cluster.bootstrap_expect else EXIT_USAGE
+            raise Ended(str(error), error.why, error.hint, code) from None
         if refusal is None:
             return
         why = refusal.message

@@ -66,10 +66,10 @@ def new_token(cluster: FaultCluster, uses: int) -> None:
     cluster.token = cluster.agents[0].call("POST", "/v1/cluster/join-tokens", body)["token"]
 
 
-def failure_of(agent: Agent) -> str:
+def failure_of(agent: Agent, code: int = 2) -> str:
     """Wait for the agent to fail, and return its error message."""
     assert agent.process is not None
-    assert agent.process.wait(FAILURE_TIMEOUT_S) == 1
+    assert agent.process.wait(FAILURE_TIMEOUT_S) == code
     agent.process = None
     return "\n".join(agent.log_lines()).rpartition("error: ")[2]
 
@@ -127,7 +127,7 @@ def test_failed_join_names_the_remedy_and_its_token_works_once_that_is_applied()
         shutil.copytree(
             closed.directory, half_open.directory, ignore=shutil.ignore_patterns("raft")
         )
-        assert "is running at 10.99.0.2:7700" in failure_of(cluster.start(half_open))
+        assert "is running at 10.99.0.2:7700" in failure_of(cluster.start(half_open), 1)
 
 
 def is_served(agent: Agent) -> bool:
