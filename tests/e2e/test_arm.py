@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import compileall
+import io
 import platform
+import re
 import sys
+import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,9 +36,21 @@ class MixedCluster(TestCluster):
         return [*emulating(), str(executable_for("arm64")), *arguments]
 
 
+def unpack(executable: Path, programs: Path) -> None:
+    """Do what the executable's first run does, since compiling its modules under QEMU takes minutes."""
+    head, magic, packed = executable.read_bytes().partition(b"\n\x1f\x8b")
+    found = re.search(rb"^name=(\S+)", head, re.MULTILINE)
+    assert found
+    directory = programs / found[1].decode()
+    with tarfile.open(fileobj=io.BytesIO(magic[1:] + packed)) as archive:
+        archive.extractall(directory)
+    compileall.compile_dir(directory / "lib", quiet=1)
+
+
 @pytest.mark.timeout(600)
 def test_arm_agent_joins_an_x86_cluster_and_reports_its_architecture(tmp_path: Path) -> None:
     emulating()  # skips before anything is started
+    unpack(executable_for("arm64"), tmp_path / "opt")
     environment = {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "CUBE_PROGRAMS": str(tmp_path / "opt")}
     cluster = MixedCluster(tmp_path, environment, is_secure=True)
     try:
