@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cube.agent.run import run
@@ -12,8 +13,9 @@ from cube.agent.runtime import fatal_errors
 from cube.agent.trust import check_cluster
 from cube.cluster.state_feed import StateFeed
 from cube.model.errors import TooOld
-from cube.model.ids import ClusterId
+from cube.model.ids import ClusterId, NodeId
 from cube.raft.log import EXIT_CODE_BUG
+from cube.trust.joining.record import RECORD, NodeRecord
 
 
 def test_applying_a_raft_command_from_a_newer_release_reports_that_the_node_is_too_old() -> None:
@@ -65,5 +67,11 @@ def test_exit_code_allows_a_restart_if_the_host_address_is_missing_but_not_if_th
     flags: dict[str, object], is_final: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {})
+    # The host had this address at its last start, so it is not that of a NAT router.
+    record = NodeRecord(
+        node_id=NodeId("n"), raft_address="192.0.2.9:7701", cluster_id="c", is_behind_nat=False
+    )
+    (tmp_path / RECORD).write_bytes(msgspec.json.encode(record))
     code = run(None, {"data_dir": str(tmp_path), **flags})
+    assert [path.name for path in tmp_path.iterdir()] == [RECORD]
     assert (code != 0, code in fatal_errors.NO_RESTART_EXIT_CODES) == (True, is_final)

@@ -93,7 +93,9 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
             " ".join(f"{k}={v}" for k, v in sorted(found.labels.items())) or "–",
         ]
         architecture = clean(found.attributes.get("node.arch", "–"))
-        rows.append(row + ([architecture, found.id, found.version, str(found.level)] if wide else []))
+        rows.append(
+            row + ([architecture, found.id, found.version, str(found.level)] if wide else [])
+        )
     table(header, rows, spare=("DRIVERS", "AGE"), below="LABELS")
 
 
