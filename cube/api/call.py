@@ -258,12 +258,9 @@ class Api:
         self.nodes_in_order = Derived(nodes_in_order)
         self.nodes_by_member = Derived(nodes_by_member)
         self.nodes_at = NodesAt(cluster.state)
+        pages_at = NodesAt(cluster.state, with_public=True)
         self.pages = NodePages(
-            cluster.state,
-            NodesAt(cluster.state, with_public=True),
-            self.scheme,
-            self.now_ms,
-            tokens=access.tokens,
+            cluster.state, pages_at, self.scheme, self.now_ms, tokens=access.tokens
         )
         self.shares = Shares(
             dict.fromkeys(Lane, settings.streams_max)
