@@ -99,7 +99,7 @@ def _check_others(now: Health, node: NodeView) -> None:
             CONFLICT,
             f"the cluster cannot spare {node.name} now",
             "\n".join(f"{one.name} is {one.status}" for one in absent),
-            f"cube node show {absent[0].name}\ncube node rm {absent[0].name}    if it is gone for good",
+            f"cube node show {absent[0].name}\ncube node rm {absent[0].name}    if it is permanently lost",
         )
 
 

@@ -136,6 +136,7 @@ def _build_for(
     services, (cause, hint) = ", ".join(build.services), elsewhere
     flags = ["--platform", ",".join(platforms)] if platforms else []
     note(f"building {services}" + (f" for {', '.join(platforms)}" if platforms else ""))
+    built = ""
     # The classic builder may reuse steps that it has cached for another platform.
     for more in ([], ["--no-cache"]):
         if code := _run(build, [*flags, *more], directory):

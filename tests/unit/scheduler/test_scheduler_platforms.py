@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.cluster import NodeFacts
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.ids import JobId
+from cube.model.ids import JobId, NodeId
 from cube.model.images.repository import Blob, PushedImage, digest_of
 from cube.model.job import CronSpec, DockerOptions, DriverName, JobSpec, JobType, PortSpec
 from cube.model.launch import DriverInfo
@@ -56,7 +56,7 @@ class Mixed(Cluster):
         self.do(c.PushImage("web", "1", image, 10))
 
     def advance_task(self, task: Task) -> None:
-        def refuses(node_id: str) -> bool:
+        def refuses(node_id: NodeId) -> bool:
             return (
                 f"linux/{self.state.nodes[node_id].facts.attributes['node.arch']}"
                 not in self.offered
