@@ -61,13 +61,13 @@ class FakeNetwork:
     ) -> set[str]:
         """Return the addresses that a new connection may reach, or an empty set if it is rejected.
 
-        `source` is the address of a task or of an external client. `address` belongs to a service,
-        a task or this host.
+        `source` is the address of a task or of an external client. `address` belongs to a service
+        or a task.
         """
         if self.wanted is None:
             return set()
         found, is_from_task = self._route(address, port, protocol), source in self.wanted.clients
-        if address != self.wanted.address and is_from_task:
+        if is_from_task:
             return {
                 endpoint.address for endpoint in found if self._may_talk(source, endpoint.address)
             }
@@ -75,14 +75,6 @@ class FakeNetwork:
 
     def _route(self, address: str, port: int, protocol: Protocol) -> tuple[Endpoint, ...]:
         assert self.wanted is not None
-        if address == self.wanted.address:
-            for one in self.wanted.host_ports:
-                if (one.protocol, one.port) == (protocol, port):
-                    return (one.endpoint,)
-            for published in self.wanted.published:
-                if (published.protocol, published.port) == (protocol, port):
-                    return published.endpoints
-            return ()
         for service in self.wanted.services:
             if service.address == address:
                 for each in service.by_port:

@@ -36,11 +36,13 @@ class Answers:
         """Answer at the ports that Raft and gossip open later. Raise Unavailable if one is in use."""
         loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as stack:
+            port, family = raft, socket.AF_INET
             try:
                 for port in (raft, gossip):
                     acceptor = Acceptor(address, port, BACKLOG, lambda one, _: self._answer(one))
                     stack.callback(acceptor.close)
-                datagrams = stack.enter_context(socket.socket(acceptor.family, socket.SOCK_DGRAM))
+                    family = acceptor.family
+                datagrams = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
                 datagrams.setblocking(False)
                 datagrams.bind((address, gossip))
             except OSError as error:

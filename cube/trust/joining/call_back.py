@@ -189,5 +189,5 @@ def _node_unreachable(asked: str, report: CallBackReport, silent: Sequence[str])
     if f"{report.caller_at.http}/tcp" in silent:
         outside = split_address(asked)[0]
         hint = f"cube agent install --advertise {outside}    on {node}, if it is behind NAT\n{hint}"
-    why = f"{node} advertises {host}, which does not answer on {ports}; {_TOKEN_KEPT}"
+    why = f"{node} advertises {host}, which is not responding on {ports}; {_TOKEN_KEPT}"
     return Unreachable(f"this host cannot reach node {node} at {host}", why, hint)
