@@ -116,6 +116,18 @@ class Lab:
         script = ("bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee -a "$0"', log)
         return _run(*self.enter, *script, *argv, timeout_s=HOST_COMMAND_TIMEOUT_S)
 
+    def lend_unpacked_program(self) -> None:
+        """Give the hosts the laptop's unpacked copy of `program`, which takes them minutes to make."""
+        self.cube("version")
+        programs = self._home / "programs"
+        name = max(programs.iterdir(), key=os.path.getmtime).name
+        archive = subprocess.check_output(["tar", "-cC", programs, name])
+        script = (
+            f"test -e /opt/cube/{name} && exit; mkdir -p /opt/cube/lent; cd /opt/cube; "
+            f"tar -xC lent; sync; mv lent/{name} .; rmdir lent"
+        )
+        self.on_all(lambda host: host.run(script, archive))
+
     def _cube_command(self) -> list[str]:
         home = self._home
         places = (f"HOME={home}", f"CUBE_PROGRAMS={home}/programs", f"CUBE_DATA_DIR={home}/none")

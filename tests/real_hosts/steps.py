@@ -64,6 +64,8 @@ def install(lab: Lab) -> str:
     )
     if not second.run(f"if {IS_FIREWALLD_OPEN}; then echo open; fi"):
         _follow_advice_on_firewalld(lab, second, destinations)
+    if not lab.has_kvm:
+        lab.lend_unpacked_program()
     lab.cube_host("add", *destinations)
     lab.cube_host("upgrade")  # for hosts that were kept
     eventually(partial(_check_cluster, lab))
