@@ -89,7 +89,7 @@ class Team:
     def load(self, pause_s: float = 0.5) -> contextlib.AbstractContextManager[dict[str, Any]]:
         """Return a context that puts load() on the production port of every host."""
         urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
-        return load(self.cluster.network, urls, self._load_log, pause_s)
+        return load(self.cluster.network, self._load_log, f"--pause={pause_s}", *urls)
 
     def acknowledged(self) -> dict[str, float]:
         """Return the notes that the latest load has written so far, with the time of each reply."""
@@ -102,18 +102,16 @@ class Team:
 
 
 @contextlib.contextmanager
-def load(
-    network: Hosts, urls: list[str], log: Path, pause_s: float = 0.2
-) -> Iterator[dict[str, Any]]:
-    """Continuously write notes to the test application through each URL while in the context.
+def load(network: Hosts, log: Path, *arguments: str) -> Iterator[dict[str, Any]]:
+    """Run the script `load` with the given options and URLs while in the context.
 
     On exit, the yielded dict holds the load report.
     """
-    options = ["--seconds=1200", f"--pause={pause_s}", f"--log={log}"]
+    options = ["--seconds=1200", f"--log={log}"]
     log.write_text("")
     with network.outside():
         clients = subprocess.Popen(
-            [sys.executable, HERE / "load", *options, *urls], stdout=subprocess.PIPE
+            [sys.executable, HERE / "load", *options, *arguments], stdout=subprocess.PIPE
         )
     report: dict[str, Any] = {}
     try:

@@ -9,8 +9,10 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +68,22 @@ def bed() -> Iterator[Bed]:
         for number in (1, 2, 3):
             made.network.forward(number, OPEN_PORTS)
         yield made
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Yield a directory into which this Cube's executable has unpacked itself."""
+    directory = tmp_path_factory.mktemp("programs")
+    variables = os.environ | {"CUBE_PROGRAMS": str(directory)}
+    subprocess.run([executable_for("amd64"), "version"], env=variables, check=True)
+    yield directory
+    shutil.rmtree(directory)
+
+
+def lend(unpacked: Path, hosts: list[SystemdHost]) -> None:
+    """Spare each host the eight seconds that unpacking takes. One test does without this."""
+    for host in hosts:
+        shutil.copytree(unpacked, host.path("/opt/cube"), dirs_exist_ok=True)
 
 
 def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
@@ -126,8 +144,11 @@ def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
         assert request(bed, number, "GET", "/notes") == (200, '["first"]')
 
 
-def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(bed: Bed) -> None:
+def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(
+    bed: Bed, unpacked: Path
+) -> None:
     laptop, (first, second, third), _ = bed
+    lend(unpacked, bed.hosts)
     with no_token_shown(bed):
         interrupt_add(bed, signal.SIGINT, first.path("/usr/bin/containerd"))
         interrupt_add(bed, signal.SIGKILL, second.units / "cube.service")
@@ -147,7 +168,9 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
     assert third.run("dpkg", "--audit").stdout == first.run("dpkg", "--audit").stdout == ""
 
 
-def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(bed: Bed) -> None:
+def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
+    bed: Bed, unpacked: Path
+) -> None:
     laptop, old = bed.laptop, released_executable(RELEASES[0].commit)
     install_by_hand(bed, old)
     laptop.cube("login", f"ssh://{H1}")
@@ -158,16 +181,19 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(b
     containers = [host.run("docker", "ps", "--quiet").stdout for host in bed.hosts]
 
     urls = [f"https://10.99.0.{number}" for number in (1, 2, 3)]
-    with load(bed.network, urls, laptop.home / "load.log") as report:
+    with load(bed.network, laptop.home / "load.log", "--reconnect", *urls) as report:
         output = laptop.cube("host", "upgrade", "--program", broken, H1, H2, H3, "--yes", code=1)
         assert "this release is broken" in output
         assert "it runs its old release again" in output
         assert sum(agent_id(host) not in agents for host in bed.hosts) == 1
         assert {host.path(PROGRAM).read_bytes() for host in bed.hosts} == {old.read_bytes()}
 
+        lend(unpacked, bed.hosts)
         assert "no job is interrupted" in laptop.cube("host", "upgrade", "--yes")
     assert (report["failed"], report["missing"]) == (0, 0)
     assert report["acknowledged"] > 0
+    # The new release configures each proxy differently, and a reload closes idle connections.
+    assert set(report["reconnected"].values()) <= {1}
     assert [host.run("docker", "ps", "--quiet").stdout for host in bed.hosts] == containers
     new = executable_for("amd64").read_bytes()
     assert all(host.path(PROGRAM).read_bytes() == new for host in bed.hosts)
@@ -196,9 +222,10 @@ def install_by_hand(bed: Bed, program: Path) -> None:
 
 def run_application(bed: Bed) -> None:
     """Run `cube run --build`, and wait until every host serves the site."""
-    for host in bed.hosts:  # in place of Docker Hub
+    engines = [f"unix://{host.path('/run/docker.sock')}" for host in bed.hosts]
+    with ThreadPoolExecutor(len(engines)) as pool:  # in place of Docker Hub
         for image in (POSTGRES, REDIS, NGINX, CADDY):
-            import_image(f"unix://{host.path('/run/docker.sock')}", image)
+            list(pool.map(import_image, engines, [image] * len(engines)))
     checkout = shutil.copytree(HERE / "notes", bed.laptop.home / "notes")
     (checkout / "site.yaml").write_text(OVERRIDE)
     files = ("-f", checkout / "compose.yaml", "-f", checkout / "site.yaml")

@@ -31,7 +31,7 @@ def released_executable(commit: str) -> Path:
     if not program.exists():
         with tempfile.TemporaryDirectory() as work:
             checkout = Path(work, "checkout")
-            _extract(commit, checkout, "cube", "scripts", "LICENSE")
+            _extract(commit, checkout)
             build = [sys.executable, str(checkout / "scripts/build"), "--out", str(program)]
             subprocess.run(build, check=True)
     return program
