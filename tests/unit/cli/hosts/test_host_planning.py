@@ -188,3 +188,8 @@ def test_failures_on_several_hosts_are_reported_together(at_once: int) -> None:
         remote.for_each(["h1", "h2", "h3"], work, at_once)
     assert caught.value.why == "h1 is broken\n  badly\nh3 is broken\n  badly"
     assert caught.value.hint == "mend it"
+
+
+def test_ports_of_sites_are_not_tested_through_the_hosts_own_firewall() -> None:
+    assert [route.port for route in planning.site_routes(host(1))] == [80, 443]
+    assert not planning.site_routes(host(1, "firewall ufw"))
