@@ -44,8 +44,8 @@ SITE = "notes.example.com"
 WAIT_S = 180.0
 OPEN_PORTS = {f"{port}/tcp" for port in (22, 80, 443, 7700, 7701, 7702)} | {"7702/udp", "7703/udp"}
 TOKEN = re.compile(rb"CUBE-1-[0-9a-f]{64}-[0-9a-f]{32}|cube_[0-9a-f]{8}_[0-9a-f]{64}")
-# These change whenever somebody logs in, or an agent runs.
-VOLATILE = ("var/log/", "var/lib/cube/", "var/lib/containerd/", "var/lib/systemd/")
+# These change whenever somebody logs in, or an agent or a health check runs.
+VOLATILE = ("var/log/", "var/lib/cube/", "var/lib/containerd/", "var/lib/systemd/", "tmp/runc-")
 # Frequent checks keep the deploy short.
 OVERRIDE = f"""
 x-quick: &quick {{update: {{min_healthy: 1s}}}}
@@ -287,10 +287,11 @@ def unchanged(hosts: list[SystemdHost]) -> Iterator[None]:
 
     def state(host: SystemdHost) -> dict[str, object]:
         paths = [
-            path
+            Path(directory, name)
             for top in (host.changes, host.units)
-            for path in top.rglob("*")
-            if not str(path.relative_to(top)).startswith(VOLATILE) and not path.is_dir()
+            for directory, _, names in os.walk(top)  # unlike rglob, it lets a directory vanish
+            for name in names
+            if not os.path.relpath(f"{directory}/{name}", top).startswith(VOLATILE)
         ]
         return {"agent": agent_id(host)} | {str(path): path.lstat().st_mtime_ns for path in paths}
 
