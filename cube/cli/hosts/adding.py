@@ -20,6 +20,7 @@ from cube.cli.hosts.reachability import Route
 from cube.cli.hosts.survey import Host, survey
 from cube.cli.output import note
 from cube.cli.ssh_login import log_in_over_ssh
+from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
 from cube.client.contexts import NAME, Contexts
 from cube.client.credentials import Credentials
@@ -77,6 +78,7 @@ def add(
     with (
         _client_of(context_name) if not nodes else contextlib.nullcontext(settings.client) as client
     ):
+        retry_during_outages(settings, client)  # a small host is busy after each join
         for host in joiners:
             _join(client, host, addresses)
         context = log_in_over_ssh(destinations, context_name, yes=yes)
