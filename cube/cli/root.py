@@ -19,7 +19,7 @@ from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, print_e
 # form `module:attribute`.
 COMMANDS: dict[str, tuple[str, str]] = {
     "agent": ("agent", "Run this host's agent."),
-    "host": ("host", "Set up, upgrade and reboot hosts over SSH."),
+    "host": ("hosts.host", "Set up, upgrade and reboot hosts over SSH."),
     "dev": ("dev", "Start a temporary cluster on this machine."),
     "run": ("jobs.run:run_command", "Submit a job and wait until it is healthy."),
     "update": ("jobs.update", "Change the image, variables or resources of a job."),

@@ -127,6 +127,9 @@ FEATURES = {
     "tokens and roles": (
         "tests/e2e/trust/test_trust.py::test_secure_cluster_authenticates_users_and_enforces_roles"
     ),
+    "logins through SSH": (
+        "tests/e2e/trust/test_login_through_ssh.py::test_every_kind_of_connection_works_through_one_ssh_login"
+    ),
     "the security promises": (
         "tests/faults/test_sites.py::test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added"
     ),

@@ -7,10 +7,10 @@ from ipaddress import IPv4Network
 
 import pytest
 
+from cube.cli.commands.hosts import planning, remote, software
+from cube.cli.commands.hosts.reachability import Route
+from cube.cli.commands.hosts.survey import Host, parse
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.hosts import planning, remote, software
-from cube.cli.hosts.reachability import Route
-from cube.cli.hosts.survey import Host, parse
 from cube.client.ssh import Destination
 
 EVERYTHING = ("systemd", "apt-get", "running-docker", *software.PACKAGES)

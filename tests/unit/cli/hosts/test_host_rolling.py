@@ -8,8 +8,8 @@ from typing import TypeVar
 
 import pytest
 
+from cube.cli.commands.hosts import health, rebooting, rolling, upgrading
 from cube.cli.exits import TIMED_OUT, CommandError
-from cube.cli.hosts import health, rebooting, rolling, upgrading
 from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus

@@ -14,8 +14,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from cube.cli.commands.hosts import remote
 from cube.cli.exits import FAILED, CommandError
-from cube.cli.hosts import remote
 from cube.client.ssh import Destination
 
 CONNECT_TIMEOUT_S = 5

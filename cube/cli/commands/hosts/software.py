@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from cube.cli.commands.hosts import remote
+from cube.cli.commands.hosts.survey import Host
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.hosts import remote
-from cube.cli.hosts.survey import Host
 from cube.cli.output import note
 from cube.model.units import format_size
 from cube.onefile.executables import Architecture, executable_for

@@ -6,10 +6,10 @@ import ipaddress
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from cube.cli.commands.hosts.reachability import Route
+from cube.cli.commands.hosts.software import missing_packages
+from cube.cli.commands.hosts.survey import Host
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
-from cube.cli.hosts.reachability import Route
-from cube.cli.hosts.software import missing_packages
-from cube.cli.hosts.survey import Host
 from cube.client.ssh import Destination
 from cube.model.diagnostics.path_faults import firewalld_command
 from cube.model.units import listed

@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
+from cube.cli.commands.hosts import health, remote, rolling
+from cube.cli.commands.hosts.rolling import Step
+from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.commands.jobs.plan_lose import print_verdict
 from cube.cli.commands.nodes.drain import DEADLINE_GRACE_S, DrainWatch, displaced
 from cube.cli.commands.nodes.drain_volumes import DrainVolumes
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import TIMED_OUT, CommandError
-from cube.cli.hosts import health, remote, rolling
-from cube.cli.hosts.rolling import Step
-from cube.cli.hosts.survey import Host, survey
 from cube.cli.job_state import ENDED, is_everywhere, serves, spec_of
 from cube.cli.output import note
 from cube.cli.waiting.watching import display, retry_during_outages

@@ -1,7 +1,4 @@
-"""The `cube host` commands, which manage the cluster's hosts over SSH.
-
-They are implemented in cube.cli.hosts.
-"""
+"""The `cube host` commands, which manage the cluster's hosts over SSH."""
 
 from __future__ import annotations
 
@@ -49,8 +46,8 @@ def host_add(
     name, they form a new cluster. The command first checks the hosts and their firewalls, shows
     what it will install, and asks. It is safe to run again.
     """
-    from cube.cli.hosts.adding import add
-    from cube.cli.hosts.rolling import destination_of
+    from cube.cli.commands.hosts.adding import add
+    from cube.cli.commands.hosts.rolling import destination_of
 
     try:
         parsed = None if network is None else ipaddress.IPv4Network(network, strict=False)
@@ -72,7 +69,7 @@ def host_upgrade(
     Tasks keep running. The command waits until the cluster is healthy after each node, and stops at
     the first failure. If the new agent does not start, its node returns to the old release.
     """
-    from cube.cli.hosts.upgrading import upgrade
+    from cube.cli.commands.hosts.upgrading import upgrade
 
     upgrade(settings, names, program, yes=yes)
 
@@ -86,7 +83,7 @@ def host_reboot(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
     The command first shows which tasks will be interrupted. It waits until the cluster is healthy
     after each host, and stops at the first failure.
     """
-    from cube.cli.hosts.rebooting import reboot
+    from cube.cli.commands.hosts.rebooting import reboot
 
     reboot(settings, names, yes=yes)
 

@@ -12,12 +12,12 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from cube.cli.commands.hosts import health, planning, reachability, remote, software
+from cube.cli.commands.hosts.reachability import Route
+from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import NO_CLUSTER, TIMED_OUT, CommandError, clean
-from cube.cli.hosts import health, planning, reachability, remote, software
-from cube.cli.hosts.reachability import Route
-from cube.cli.hosts.survey import Host, survey
 from cube.cli.output import note
 from cube.cli.ssh_login import log_in_over_ssh
 from cube.cli.waiting.watching import retry_during_outages

@@ -7,12 +7,12 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from cube.cli.commands.hosts import health, remote
+from cube.cli.commands.hosts.adding import known_destinations
+from cube.cli.commands.hosts.health import Health
+from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.context import Settings
 from cube.cli.exits import CONFLICT, NO_CLUSTER, NOT_FOUND, USAGE, CommandError
-from cube.cli.hosts import health, remote
-from cube.cli.hosts.adding import known_destinations
-from cube.cli.hosts.health import Health
-from cube.cli.hosts.survey import Host, survey
 from cube.cli.output import note
 from cube.client.ssh import Destination, parse_destination
 from cube.model.parsing.addresses import split_address

@@ -6,12 +6,12 @@ import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from cube.cli.commands.hosts import remote, rolling, software
+from cube.cli.commands.hosts.rolling import Step
+from cube.cli.commands.hosts.software import Program
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, TIMED_OUT, USAGE, CommandError
-from cube.cli.hosts import remote, rolling, software
-from cube.cli.hosts.rolling import Step
-from cube.cli.hosts.software import Program
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
 from cube.model.units import listed, plural

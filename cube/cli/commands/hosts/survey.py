@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
+from cube.cli.commands.hosts import remote
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.hosts import remote
 from cube.client.ssh import Destination
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback, split_address
 from cube.onefile.executables import Architecture
