@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -141,6 +141,25 @@ class Settings(Options):
         from cube.cli.target import remember
 
         remember(self._contexts, self.target, self._client)
+
+    def forget_host(self, names: Collection[str]) -> None:
+        """Remove the context's ssh:// addresses that lead to one of these, unless no others remain."""
+        import msgspec
+
+        from cube.cli.target import is_ssh
+        from cube.client.ssh import dialled_address, parse_destination
+
+        def leads_there(url: str) -> bool:
+            destination = parse_destination(url)
+            return destination.host in names or dialled_address(destination) in names
+
+        if (context := self.target.context) is None:
+            return
+        kept = tuple(one for one in context.addresses if not (is_ssh(one) and leads_there(one)))
+        if kept and kept != context.addresses:
+            context = msgspec.structs.replace(context, addresses=kept)
+            self._contexts.learn(context)
+            self.target = msgspec.structs.replace(self.target, context=context)
 
     def follow_ca(self) -> None:
         """Add the new CA to the user's CA file while the cluster is rotating its CA."""

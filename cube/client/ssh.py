@@ -11,6 +11,7 @@ import hashlib
 import ipaddress
 import os
 import re
+import socket
 import stat
 import subprocess
 import sys
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import IO
 
 from cube.client.errors import SSH_MISSING, SshFailed
-from cube.model.parsing.addresses import join_address, split_address
+from cube.model.parsing.addresses import is_loopback, join_address, split_address
 
 SCHEME = "ssh://"
 API_DEFAULT = ("127.0.0.1", 7700)
@@ -228,6 +229,16 @@ def last_words(stderr: IO[bytes]) -> str:
     size = os.fstat(stderr.fileno()).st_size
     data = os.pread(stderr.fileno(), ERROR_BYTES_MAX, max(0, size - ERROR_BYTES_MAX))
     return "\n".join(filter(None, data.decode(errors="replace").splitlines()))
+
+
+def dialled_address(destination: Destination) -> str:
+    """Return the IPv4 address that ssh's configuration names, or "" if it is unknown or loopback."""
+    with contextlib.suppress(OSError, UnicodeError):
+        for line in _call(destination, ("-G",)).stdout.splitlines():
+            if line.startswith("hostname "):
+                address = socket.gethostbyname(line.partition(" ")[2])
+                return "" if is_loopback(address) else address
+    return ""
 
 
 def is_connected(destination: Destination) -> bool:

@@ -167,6 +167,14 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
     assert [token["id"] for token in items(bed, "token", "ls")] == tokens
     assert third.run("dpkg", "--audit").stdout == first.run("dpkg", "--audit").stdout == ""
 
+    # The others keep calling a reinstalled host, also while its ports are being tested.
+    third.run(
+        "sh", "-c", "cube agent uninstall --stop-tasks --yes && rm -r /var/lib/cube /etc/cube"
+    )
+    wait_for("h3 is down", lambda: items(bed, "node", "ls")[2]["status"] == "down", WAIT_S)
+    assert "cube node rm h3" in laptop.cube("host", "add", H3, "--yes")
+    assert [node["status"] for node in items(bed, "node", "ls")].count("ready") == 3
+
 
 def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     bed: Bed, unpacked: Path

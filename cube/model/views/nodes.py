@@ -66,6 +66,11 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     joined_at: str | None
     last_seen_at: str | None
 
+    @property
+    def hosts(self) -> set[str]:
+        """Return the node's advertised and public address, without ports."""
+        return {self.http_address.rpartition(":")[0].strip("[]"), self.public} - {""}
+
 
 class NodeChanged(msgspec.Struct, frozen=True):
     id: str

@@ -21,7 +21,7 @@ def test_every_api_route_requires_the_expected_role() -> None:
 
 def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> None:
     open_paths = {route.path for route in ROUTES if route.role is Role.OPEN}
-    enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
+    enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "call-back", "enrol")}
     public_paths = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}
     # this route needs no API token, because the request carries a secret sign-in code
     public_paths.add("/v1/sign-in")

@@ -55,7 +55,7 @@ OTHERS = {
     "deployment resume", "node drain", "task signal", "raft snapshot", "secret set", "secret rm",
     "config set", "config show", "config rm", "cluster join-token", "cluster rotate-keys",
     "cluster rotate-ca", "cluster recover", "cluster restore", "volume rm", "volume recover",
-    "image push", "image rm", "port-forward", "volume export",
+    "image push", "image rm", "port-forward", "volume export", "host",
 }  # fmt: skip
 
 

@@ -71,17 +71,33 @@ def regressions(now: Health, before: Health) -> Iterator[str]:
     served = {
         (job.name, name): group.healthy for job in before.jobs for name, group in job.groups.items()
     }
-    for job in now.jobs:
-        is_meant_to_run = job.type in ("service", "system") and not job.status.startswith("stop")
-        for name, group in job.groups.items() if is_meant_to_run else ():
-            wanted = min(served.get((job.name, name), 0), group.count - group.completed)
-            if group.healthy < wanted:
-                yield f"{job.name}/{name} has {group.healthy} of {wanted} healthy tasks"
+    for job, name, healthy, wanted in _short_groups(now):
+        if healthy < (wanted := min(wanted, served.get((job, name), 0))):
+            yield f"{job}/{name} has {healthy} of {wanted} healthy tasks"
     known = {finding.key for finding in before.findings}
     for finding in now.findings:
         is_network = (finding.code, finding.subject) == (FindingCode.WARNING, Topic.NETWORK)
         if finding.key not in known and (is_network or finding.code == FindingCode.STANDBY_BEHIND):
             yield finding.summary
+
+
+def problems(now: Health) -> list[str]:
+    """Return what is wrong with the cluster, including tasks that are merely slow to start."""
+    found = [one for one in now.findings if not one.expected]
+    return [one.summary for one in found] + [
+        f"{job}/{name} has {healthy} of {wanted} healthy tasks"
+        for job, name, healthy, wanted in _short_groups(now)
+        if all(one.subject != job for one in found)
+    ]
+
+
+def _short_groups(now: Health) -> Iterator[tuple[str, str, int, int]]:
+    """Yield the job, the name, and the healthy and wanted tasks of each group that lacks some."""
+    for job in now.jobs:
+        if job.type in ("service", "system") and job.status not in ("stopping", "stopped"):
+            for name, group in job.groups.items():
+                if group.healthy < (wanted := group.count - group.completed):
+                    yield job.name, name, group.healthy, wanted
 
 
 def _abilities(node: NodeView) -> set[str]:
@@ -92,9 +108,12 @@ def _abilities(node: NodeView) -> set[str]:
 
 
 def wait(
-    client: Client, faults: Callable[[Health], Iterator[str]], timeout_s: float | None
+    client: Client,
+    faults: Callable[[Health], Iterator[str]],
+    timeout_s: float | None,
+    steady_s: float = STEADY_S,
 ) -> Health:
-    """Wait until there have been no faults for a while. Raise CommandError if they persist."""
+    """Wait until there have been no faults for `steady_s`. Raise CommandError if they persist."""
     timeout_s = timeout_s or TIMEOUT_S
     started_at = faulty_at = time.monotonic()
     reported: set[str] = set()
@@ -102,7 +121,7 @@ def wait(
         try:
             now = read(client)
             found = list(faults(now))
-            if not found and time.monotonic() - faulty_at >= STEADY_S:
+            if not found and time.monotonic() - faulty_at >= steady_s:
                 return now
         except ClientError as error:
             if isinstance(error, ApiProblem) and error.status in (401, 403):

@@ -13,9 +13,11 @@ from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.client.ssh import Destination
 from cube.model.diagnostics.path_faults import firewalld_command
 from cube.model.units import listed
+from cube.model.views.nodes import NodeView
 
 NAMED_MAX = 5
 SITE_PORTS = (80, 443)
+_WIPE = "cube agent uninstall --stop-tasks; rm -r /var/lib/cube"
 Ports = Sequence[tuple[str, int]]
 
 
@@ -45,16 +47,43 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
                 f"{host} is a node of another cluster",
                 f"it has the data of cluster {host.member.cluster_name} ({host.member.cluster_id})",
                 f"cube login {host.destination.url}    to work with that cluster\n"
-                "cube agent uninstall --stop-tasks; rm -r /var/lib/cube    on the host, if nobody "
-                "needs that cluster",
+                f"{_WIPE}    on the host, if nobody needs that cluster",
             )
         elif (other := seen.setdefault(host.member.node_id, host)) is not host:
-            hint = "cube agent uninstall --stop-tasks; rm -r /var/lib/cube    on the copy"
+            hint = f"{_WIPE}    on the copy"
             yield CommandError(CONFLICT, f"{other} and {host} are copies of one node", hint=hint)
         try:
             missing_packages(host)
         except CommandError as error:
             yield error
+
+
+def removed(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[CommandError]:
+    """Yield an error for each host whose node the cluster has removed. `nodes` is empty if unknown."""
+    node_ids = {node.id for node in nodes}
+    for host in hosts:
+        if nodes and host.member and not host.runs_agent and host.member.node_id not in node_ids:
+            yield CommandError(
+                CONFLICT,
+                f"{host} has the data of a node that is not in this cluster",
+                "a node that was removed cannot return, but its host can join as a new node",
+                f"{_WIPE}    on the host; then the same command",
+            )
+
+
+def predecessors(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[str]:
+    """Yield a warning for each new host that has the address of a node that is down."""
+    for host in hosts:
+        for node in nodes:
+            if (
+                not host.member
+                and node.status != "ready"
+                and node.hosts & {host.dialled, *host.own}
+            ):
+                yield (
+                    f"{host} has the address of {node.name}, but not its state, and joins as a new "
+                    f"node; cube node rm {node.name} lists the old one's volumes and removes it"
+                )
 
 
 def _problems_of_new_host(host: Host, *, is_founder: bool) -> Iterator[CommandError]:

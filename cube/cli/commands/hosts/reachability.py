@@ -25,7 +25,7 @@ LINGER_S = 1  # lets a listener print what it has received
 _LISTEN = f"""\
 listen() {{
   timeout {LISTEN_S_MAX} systemd-socket-activate --$3 -l 0.0.0.0:$2 \\
-    sh -c 'exec dd bs=64 count=1000 <&3' </dev/null 2>/dev/null &
+    sh -c 'exec dd bs=512 count=1000 <&3' </dev/null 2>/dev/null &
   pids="$pids $!"
   until grep -q ":$(printf %04X $2) 0*:0000" /proc/net/$1; do kill -0 $! || exit 1; sleep 0.1; done
 }}
@@ -56,8 +56,9 @@ class Route(NamedTuple):
 
 def blocked(routes: Sequence[Route]) -> list[Route]:
     """Try the routes, and return those that do not work."""
+    # Others may write to the listeners too, such as the nodes that knew an earlier host there.
     nonce = secrets.token_hex(8)
-    marks = {route: f"{nonce}-{number}" for number, route in enumerate(routes)}
+    marks = {route: f"{nonce}-{number}-" for number, route in enumerate(routes)}
     sources = list(dict.fromkeys(route.source for route in routes))
     ports: dict[Destination, set[tuple[str, int]]] = defaultdict(set)
     for route in routes:
@@ -70,9 +71,9 @@ def blocked(routes: Sequence[Route]) -> list[Route]:
 
     with contextlib.ExitStack() as stack:
         listeners = {one: stack.enter_context(_listening(one, ports[one])) for one in ports}
-        seen = {None: " ".join(remote.for_each(sources, send)).split()}
+        seen = {None: " ".join(remote.for_each(sources, send))}
         outputs = remote.for_each(list(listeners.values()), _stop)
-    heard = seen | {one: text.split() for one, text in zip(listeners, outputs, strict=True)}
+    heard = seen | dict(zip(listeners, outputs, strict=True))
     return [route for route, mark in marks.items() if mark not in heard[route.listener]]
 
 
@@ -89,7 +90,7 @@ def _listening(
     with subprocess.Popen(argv, 0, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as process:
         try:
             assert process.stdout is not None
-            if b"listening\n" not in process.stdout:
+            if not any(line.endswith(b"listening\n") for line in process.stdout):
                 why = "systemd-socket-activate cannot listen on them"
                 hint = "ss -lntup    on that host shows whether a program uses them"
                 raise CommandError(FAILED, f"cannot test the ports of {destination}", why, hint)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -18,6 +19,7 @@ from cube.cli.job_state import ENDED, is_everywhere, serves, spec_of
 from cube.cli.output import note
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
+from cube.client.errors import ClientError
 from cube.client.ssh import EXIT_SSH
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.units import format_duration, listed, plural
@@ -44,11 +46,14 @@ def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
         effects = list(interruptions(plan, jobs, tasks))
         if node.id in voters and len(voters) < SPARE_VOTERS_MIN:
             effects.append("the cluster has no quorum until the host is back")
+        if node.draining:
+            effects.append(f"it is draining, and stays so until cube node undrain {node.name}")
         lines.append(f"  {node.name} ({host}){':' if effects else ': no job is interrupted'}")
         lines += [f"    {effect}" for effect in effects]
     if len(steps) > 1:
         lines.append("a task that moves to a later host is interrupted again there")
     lines.append("clients of a host's own address get no answer while it reboots")
+    lines += rolling.known_problems(settings)
     action = f"reboot {plural(len(steps), 'host')}{settings.at_cluster}, one at a time"
     announce_and_confirm(action, lines, yes=yes)
     retry_during_outages(settings, client)
@@ -103,12 +108,15 @@ def _cycle(settings: Settings, step: Step) -> None:
         note(f"{node.name}: rebooting")
         _restart(step.host, settings.timeout_s or BOOT_TIMEOUT_S)
         health.wait(client, lambda now: _absence(now, node.id), settings.timeout_s)
-    except BaseException:
-        if not was_draining:
-            note(f"{node.name} may still be draining; cube node undrain {node.name} ends that")
-        raise
-    if not was_draining:
-        client.end_drain(node.id)
+    finally:
+        # Undrain after a failure too, because the next run would take the drain for the user's.
+        is_draining = True
+        with contextlib.suppress(ClientError):
+            if not was_draining:
+                client.end_drain(node.id)
+                is_draining = False
+        if is_draining:
+            note(f"warning: {node.name} takes no tasks until you run cube node undrain {node.name}")
 
 
 def _absence(now: health.Health, node_id: str) -> Iterator[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -12,7 +11,7 @@ from cube.cli.commands.hosts.adding import known_destinations
 from cube.cli.commands.hosts.health import Health
 from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.context import Settings
-from cube.cli.exits import CONFLICT, NO_CLUSTER, NOT_FOUND, USAGE, CommandError
+from cube.cli.exits import CONFLICT, NO_CLUSTER, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
 from cube.client.ssh import Destination, parse_destination
 from cube.model.parsing.addresses import split_address
@@ -41,10 +40,13 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
 
     def identify(destination: Destination) -> None:
         host = survey(destination)
-        if host.member is None or host.member.node_id not in by_id:
+        node = by_id.get(host.member.node_id) if host.member else None
+        if node is None:
             what = f"{destination} is not a node of this cluster"
             raise CommandError(NOT_FOUND, what, hint="cube node ls\ncube context ls")
-        hosts.setdefault(host.member.node_id, host)
+        if (other := hosts.setdefault(node.id, host)).boot != host.boot:
+            what = f"{other} and {host} both claim to be {node.name}"
+            raise CommandError(CONFLICT, what, hint="name the right one as USER@HOST")
 
     given = [destination_of(name) for name in names if name not in by_name]
     remote.for_each(given, identify, at_once=1)
@@ -52,10 +54,13 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
     nodes = in_order([by_id[node_id] for node_id in wanted])
     _check_others(now, nodes[0])
     known = known_destinations(settings)
-    for destination in known:
-        if not wanted <= hosts.keys():
-            with contextlib.suppress(CommandError):  # the host may have left the cluster
+    for destination in known if wanted - hosts.keys() else ():
+        try:
+            if destination not in given:
                 identify(destination)
+        except CommandError as error:  # the host may have left the cluster
+            if error.code == CONFLICT:
+                raise
 
     def find(node: NodeView) -> Step:
         why = ""
@@ -123,4 +128,14 @@ def one_by_one(
             note(f"stopped at {step.node.name}{untouched}")
             note(f"to continue: {again} {' '.join([step.node.name, *rest])}")
             raise
-        note(f"{step.node.name}: done, and the cluster is healthy ({number + 1} of {len(steps)})")
+        note(f"{step.node.name}: done ({number + 1} of {len(steps)})")
+    for line in known_problems(settings, "there is still a problem"):
+        note(clean(line))
+
+
+def known_problems(
+    settings: Settings, introduction: str = "there is already a problem"
+) -> list[str]:
+    """Return a warning for each of the cluster's problems, which do not hold up the next host."""
+    found = health.problems(health.read(settings.client))
+    return [f"warning: {introduction}: {one}" for one in found]

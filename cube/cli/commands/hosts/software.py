@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +19,8 @@ from cube.onefile.executables import Architecture, executable_for
 
 TIMEOUT_S = 3600.0  # for downloads and uploads over a slow link
 APT_UPDATE_TRIES = 30  # five seconds apart; a new host often runs apt by itself
+HEADER_BYTES_MAX = 4096
+_VERSION = re.compile(rb"^name=([\w.+]+)-[0-9a-f]{12} ", re.MULTILINE)
 # Maps each program to its package for apt and for dnf.
 PACKAGES = {
     "dockerd": ("docker.io", "moby-engine"),
@@ -53,6 +56,12 @@ _QUIETLY = 'quietly() { said=$("$@" 2>&1) || { echo "$updated"; echo "$said"; ex
 class Program(NamedTuple):
     data: bytes
     sha256: str
+
+    @property
+    def version(self) -> str:
+        """Return the version in the executable's header, or "" if it is another kind of file."""
+        found = _VERSION.search(self.data, 0, HEADER_BYTES_MAX)
+        return found[1].decode() if found else ""
 
 
 def missing_packages(host: Host) -> list[str]:

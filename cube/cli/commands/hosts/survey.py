@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import socket
-import subprocess
 import tomllib
 from collections import defaultdict
 from pathlib import Path
@@ -15,8 +12,8 @@ import msgspec
 
 from cube.cli.commands.hosts import remote
 from cube.cli.exits import USAGE, CommandError
-from cube.client.ssh import Destination
-from cube.model.parsing.addresses import is_host_ipv4, is_loopback, split_address
+from cube.client.ssh import Destination, dialled_address
+from cube.model.parsing.addresses import is_host_ipv4, split_address
 from cube.onefile.executables import Architecture
 
 GLIBC_MIN = (2, 28)
@@ -77,7 +74,7 @@ def survey(destination: Destination, timeout_s: float = remote.TIMEOUT_S) -> Hos
     script = Path(__file__).with_name("survey.sh").read_text()
     # Send the script as input, to keep it out of sudo's log.
     output = remote.run(destination, "look around", 'eval "$(cat)"', script.encode(), timeout_s)
-    return parse(destination, output, _dialled_address(destination))
+    return parse(destination, output, dialled_address(destination))
 
 
 def parse(destination: Destination, output: str, dialled: str) -> Host:
@@ -134,21 +131,3 @@ def _member(record: dict[str, Any]) -> Member | None:
         return None
     address = split_address(record["raft_address"])[0]
     return Member(record["node_id"], record["cluster_id"], record.get("cluster_name", ""), address)
-
-
-def _dialled_address(destination: Destination) -> str:
-    """Return the IPv4 address of the host that ssh's configuration names, or "" if there is none."""
-    with contextlib.suppress(OSError, UnicodeError, subprocess.SubprocessError):
-        settings = subprocess.run(
-            destination.argv("-G"),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=remote.TIMEOUT_S,
-            check=True,
-        ).stdout
-        for line in settings.splitlines():
-            if line.startswith("hostname "):
-                address = socket.gethostbyname(line.partition(" ")[2])
-                return "" if is_loopback(address) else address
-    return ""

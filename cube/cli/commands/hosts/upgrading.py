@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from cube.cli.commands.hosts import remote, rolling, software
+from cube.cli.commands.hosts import health, remote, rolling, software
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.software import Program
 from cube.cli.confirm import announce_and_confirm
@@ -51,21 +52,34 @@ def upgrade(settings: Settings, names: Sequence[str], path: Path | None, *, yes:
         step
         for step in steps
         if step.host.sha256 != programs[step.host.architecture].sha256
+        or programs[step.host.architecture].version not in ("", step.node.version)
         or "stale-agent" in step.host.has
     ]
     if not steps:
         note("nothing to upgrade: the nodes run this executable already")
         return
     lines = [f"  {step.node.name} ({step.host}) runs {step.node.version}" for step in steps]
-    lines += interruptions(settings.client.jobs())
+    lines += [*interruptions(settings.client.jobs()), *rolling.known_problems(settings)]
     action = f"upgrade {plural(len(steps), 'node')}{settings.at_cluster}, one at a time"
     announce_and_confirm(action, lines, yes=yes)
     again = "cube host upgrade" + (f" --program {shlex.quote(str(path))}" if path else "")
-    rolling.one_by_one(
-        settings, steps, lambda step: _switch(step, programs[step.host.architecture]), again
-    )
+
+    def change(step: Step) -> None:
+        program = programs[step.host.architecture]
+        _switch(step, program)
+        faults = functools.partial(_other_version, node_id=step.node.id, version=program.version)
+        health.wait(settings.client, faults, settings.timeout_s, steady_s=0)
+
+    rolling.one_by_one(settings, steps, change, again)
     note(f"upgraded {plural(len(steps), 'node')}")
     note("next: cube status")
+
+
+def _other_version(now: health.Health, node_id: str, version: str) -> Iterator[str]:
+    """Yield a fault unless the cluster itself sees the node run the new version."""
+    for node in now.nodes:
+        if node.id == node_id and version not in ("", node.version):
+            yield f"{node.name} runs {node.version} instead of {version}"
 
 
 def _check_installation(step: Step) -> None:

@@ -221,11 +221,13 @@ def node_rm(
     if consequences and (compromised or view.status != "ready"):
         confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, view.id) if compromised else []
+    shared = {host for node in client.nodes() if node.id != view.id for host in node.hosts}
     changed = client.remove_node(name, compromised=compromised)
     print_json_result(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
     note(f"removed {changed.name}{settings.at_cluster}")
+    settings.forget_host(view.hosts - shared)
     for line in [*(losses if yes else ()), *spare_copies]:
         note(line)
     if not compromised:

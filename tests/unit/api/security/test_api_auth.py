@@ -341,12 +341,12 @@ def test_missing_host_header_is_allowed_but_duplicate_host_header_is_rejected() 
 
 
 def test_peer_routes_require_the_node_role_except_for_enrolment() -> None:
-    """The only unauthenticated peer routes are the three that a host needs to join the cluster. The
+    """The only unauthenticated peer routes are the four that a host needs to join the cluster. The
     test also checks that every role except `open` has a CallerKind of the same name.
     """
     assert {str(role) for role in Role} - {"open"} <= {str(kind) for kind in CallerKind}
     peers = [route for route in ROUTES if route.kind is Kind.PEER]
     assert {route.path for route in peers if route.role is Role.OPEN} == {
-        f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")
+        f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "call-back", "enrol")
     }
     assert all(route.role in (Role.NODE, Role.OPEN) for route in peers)

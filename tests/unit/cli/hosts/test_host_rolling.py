@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 import pytest
 
-from cube.cli.commands.hosts import health, rebooting, rolling, upgrading
+from cube.cli.commands.hosts import health, planning, rebooting, rolling, upgrading
+from cube.cli.commands.hosts.survey import Host, Member
 from cube.cli.exits import TIMED_OUT, CommandError
 from cube.client.client import Client
+from cube.client.contexts import Context, Contexts
+from cube.client.ssh import Destination
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
+from tests.support.command_line import cube
 
 T = TypeVar("T")
 
@@ -86,3 +91,81 @@ async def test_only_what_has_got_worse_holds_up_the_next_host() -> None:
     assert caught.value.code == TIMED_OUT
     assert caught.value.why == "n3 is down\nshop/web has 1 of 2 healthy tasks"
     assert [node.name for node in rolling.in_order(now.nodes)] == ["n3", "n2", "n1"]
+
+
+@pytest.fixture
+def claims(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
+    """Replace ssh. The result maps each host to the number of the node that it claims to be."""
+    numbers = {"first": 1}
+
+    def survey(destination: Destination) -> Host:
+        node_id = node_facts("n", numbers[destination.host]).id
+        member = Member(node_id, "cluster", "cube", "10.0.0.1")
+        return Host(destination=destination, boot=destination.host, member=member)
+
+    monkeypatch.setattr(rolling, "survey", survey)
+    monkeypatch.setattr(
+        rolling, "known_destinations", lambda _: [Destination("", h) for h in numbers]
+    )
+    return numbers
+
+
+async def test_two_hosts_that_claim_one_node_stop_the_command(claims: dict[str, int]) -> None:
+    claims["stolen"] = 1
+    async with served(three_nodes()) as api:
+        done = await cube(api, "host reboot n1 --yes")
+    assert "first and stolen both claim to be n1" in done.err
+
+
+@pytest.mark.usefixtures("claims")
+@pytest.mark.parametrize("was_draining", [False, True])
+async def test_interrupted_reboot_ends_only_its_own_drain(
+    was_draining: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(rebooting, "_restart", interrupt)
+    async with served(three_nodes()) as api:
+        if was_draining:
+            await cube(api, "node drain n1 --detach")
+        done = await cube(api, "host reboot n1 --yes")
+        assert (await ask(api, lambda client: client.node("n1"))).draining == was_draining
+    assert "to continue: cube host reboot n1" in done.err
+    assert ("cube node undrain n1" in done.err) == was_draining
+
+
+@pytest.mark.usefixtures("claims")
+async def test_reboot_names_existing_problems_before_it_asks() -> None:
+    world = three_nodes()
+    world.submit(job_spec("big", web={"resources": {"memory": "1TiB"}}))
+    async with served(world) as api:
+        done = await cube(api, "host reboot n1")
+    assert "there is already a problem: big/web has 0 of 1 healthy tasks" in done.err
+
+
+async def test_removing_a_node_forgets_its_ssh_address(tmp_path: Path) -> None:
+    world = World(node_facts("n1", 1), node_facts("n2", 2, public="203.0.113.2"))
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN, "gone"))
+    contexts, other = Contexts({"XDG_CONFIG_HOME": str(tmp_path)}), "https://203.0.113.1:7700"
+    contexts.save(Context(name="prod", addresses=("ssh://root@203.0.113.2", other)), "", "")
+    async with served(world) as api:
+        await cube(api, "node rm n2 --context prod", XDG_CONFIG_HOME=str(tmp_path))
+    context = contexts.get("prod")
+    assert context is not None
+    assert context.addresses == (other,)
+
+
+async def test_host_of_a_removed_or_lost_node_is_recognised() -> None:
+    world = World(node_facts("n1", 1), node_facts("n2", 2, public="203.0.113.2"))
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN, "gone"))
+    async with served(world) as api:
+        nodes = await ask(api, Client.nodes)
+    gone = Host(
+        destination=Destination("", "a"), member=Member("old", "cluster", "cube", "10.0.0.9")
+    )
+    empty = Host(destination=Destination("", "b"), dialled="203.0.113.2")
+    assert [error.what[:10] for error in planning.removed([gone, empty], nodes)] == ["a has the "]
+    assert [line[:24] for line in planning.predecessors([gone, empty], nodes)] == [
+        "b has the address of n2,"
+    ]
