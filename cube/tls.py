@@ -10,7 +10,11 @@ from __future__ import annotations
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 # descriptions of date errors, keyed by OpenSSL verification error code (x509_vfy.h)
 _DATE_ERRORS = {9: "is not valid yet", 10: "has expired"}
@@ -100,7 +104,39 @@ def is_cut_off(error: BaseException) -> bool:
     )
 
 
+class _Socket(ssl.SSLSocket):
+    """A socket whose failure does not affect the thread's other connections.
+
+    With a recent OpenSSL, Python leaves a failed system call in the thread's error queue. Any
+    socket of that thread then raises the same error as soon as it would have to wait.
+    """
+
+    def do_handshake(self, block: bool = False) -> None:
+        _isolated(super().do_handshake, block)
+
+    def read(self, len: int = 1024, buffer: Any = None) -> Any:  # noqa: A002 - as in the base class
+        return _isolated(super().read, len, buffer)
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        return _isolated(super().send, data, flags)
+
+    def unwrap(self) -> socket.socket:
+        return _isolated(super().unwrap)
+
+
+def _isolated(call: Callable[..., T], *arguments: object) -> T:
+    try:
+        return call(*arguments)
+    except OSError as error:
+        if not isinstance(error, ssl.SSLError | TimeoutError):
+            # Creating a connection object is the only way to make Python clear the queue.
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+        raise
+
+
 class _Context(ssl.SSLContext):
+    sslsocket_class = _Socket
+
     def wrap_socket(
         self,
         sock: socket.socket,
