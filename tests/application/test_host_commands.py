@@ -167,12 +167,15 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
     assert [token["id"] for token in items(bed, "token", "ls")] == tokens
     assert third.run("dpkg", "--audit").stdout == first.run("dpkg", "--audit").stdout == ""
 
-    # The others keep calling a reinstalled host, also while its ports are being tested.
+    # A reinstalled host can join once its old node is removed.
     third.run(
         "sh", "-c", "cube agent uninstall --stop-tasks --yes && rm -r /var/lib/cube /etc/cube"
     )
     wait_for("h3 is down", lambda: items(bed, "node", "ls")[2]["status"] == "down", WAIT_S)
-    assert "cube node rm h3" in laptop.cube("host", "add", H3, "--yes")
+    with unchanged([third]):
+        assert "cube node rm h3" in laptop.cube("host", "add", H3, "--yes", code=5)
+    laptop.cube("node", "rm", "h3")
+    laptop.cube("host", "add", H3, "--yes")
     assert [node["status"] for node in items(bed, "node", "ls")].count("ready") == 3
 
 

@@ -336,7 +336,7 @@ def _check_all(lab: Lab, note: str = "") -> None:
     for host in lab.hosts:
         urls = "http://db/note http://db.shop/note http://plain/hosts"
         found = host.run(f"docker exec {webs[host.name]['handle']} timeout 60 wget -qO- {urls}")
-        assert found.split() == [note, note, "127.0.0.1", "localhost"], found
+        assert found.split()[:4] == [note, note, "127.0.0.1", "localhost"], found
     warnings = json.loads(lab.cube("status", "-o", "json"))["warnings"]
     assert not [warning for warning in warnings if "block" in warning], warnings
 

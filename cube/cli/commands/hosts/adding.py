@@ -52,9 +52,7 @@ def add(
     known = known_destinations(settings) if cluster_id else []
     cluster_id = cluster_id or (first.cluster_id if first else "")
     remote.raise_all(list(planning.problems(hosts, cluster_id)))
-    remote.raise_all(list(planning.removed(hosts, nodes)))
-    for warning in planning.predecessors(hosts, nodes):
-        note(f"warning: {clean(warning)}")
+    remote.raise_all(list(planning.former_nodes(hosts, nodes)))
     software.check_program(program, [host for host in hosts if planning.needs_program(host)])
     addresses = _choose_addresses(hosts, network, nodes, known)
     if lines := planning.changes(hosts, addresses):

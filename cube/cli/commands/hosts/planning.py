@@ -58,8 +58,8 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
             yield error
 
 
-def removed(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[CommandError]:
-    """Yield an error for each host whose node the cluster has removed. `nodes` is empty if unknown."""
+def former_nodes(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[CommandError]:
+    """Yield an error for each host that was removed or reinstalled. `nodes` is empty if unknown."""
     node_ids = {node.id for node in nodes}
     for host in hosts:
         if nodes and host.member and not host.runs_agent and host.member.node_id not in node_ids:
@@ -69,20 +69,13 @@ def removed(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[Comman
                 "a node that was removed cannot return, but its host can join as a new node",
                 f"{_WIPE}    on the host; then the same command",
             )
-
-
-def predecessors(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[str]:
-    """Yield a warning for each new host that has the address of a node that is down."""
-    for host in hosts:
-        for node in nodes:
-            if (
-                not host.member
-                and node.status != "ready"
-                and node.hosts & {host.dialled, *host.own}
-            ):
-                yield (
-                    f"{host} has the address of {node.name}, but not its state, and joins as a new "
-                    f"node; cube node rm {node.name} lists the old one's volumes and removes it"
+        for node in nodes if host.member is None else ():
+            if node.status != "ready" and node.hosts & {host.dialled, *host.own[:1]}:
+                yield CommandError(
+                    CONFLICT,
+                    f"{host} has the address of node {node.name}, but not its data",
+                    "a reinstalled host joins as a new node, once the old one is removed",
+                    f"cube node rm {node.name}    lists the volumes at stake, and asks",
                 )
 
 

@@ -165,7 +165,7 @@ async def test_host_of_a_removed_or_lost_node_is_recognised() -> None:
         destination=Destination("", "a"), member=Member("old", "cluster", "cube", "10.0.0.9")
     )
     empty = Host(destination=Destination("", "b"), dialled="203.0.113.2")
-    assert [error.what[:10] for error in planning.removed([gone, empty], nodes)] == ["a has the "]
-    assert [line[:24] for line in planning.predecessors([gone, empty], nodes)] == [
-        "b has the address of n2,"
+    assert [error.what for error in planning.former_nodes([gone, empty], nodes)] == [
+        "a has the data of a node that is not in this cluster",
+        "b has the address of node n2, but not its data",
     ]
