@@ -47,6 +47,8 @@ class Identities(Protocol):
 
     def pin(self, container_id: str, pid: int, mac_address: str) -> bool: ...
 
+    def readdress(self, container_id: str, pid: int, mac_address: str) -> bool: ...
+
 
 class Confinement:
     """The rules and masks of a node's containers. Without `identities`, it does nothing."""
@@ -96,6 +98,21 @@ class Confinement:
         finally:
             del self._starts[own]
             own.set()
+
+    def restore_mac_address(self, inspected: Raw | None, mac_address: str) -> None:
+        """Give a container that has just started its MAC address, if the engine chose another.
+
+        Docker Engine 26 ignores the address when a stopped container is connected to a network again,
+        and the host would drop all of its packets. Call this on a thread, before confine().
+        """
+        if self._identities is None or inspected is None or not inspected["State"]["Running"]:
+            return
+        networks = inspected["NetworkSettings"]["Networks"] or {}
+        own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
+        if own.get("MacAddress") not in (None, "", mac_address) and self._identities.readdress(
+            inspected["Id"], inspected["State"]["Pid"], mac_address
+        ):
+            own["MacAddress"] = mac_address
 
     def confine(self, inspected: Raw | None) -> None:
         """Install the rules in a running container, unless it has them. Call this on a thread."""

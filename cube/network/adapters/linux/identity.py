@@ -75,6 +75,10 @@ class TaskIdentities:
             install_mac_filter, "interface_filter_missing", container_id, pid, mac_address
         )
 
+    def readdress(self, container_id: str, pid: int, mac_address: str) -> bool:
+        """Change the MAC address of a running container. Return True on success."""
+        return self._install(set_mac_address, "mac_address_not_set", container_id, pid, mac_address)
+
     def _install(
         self,
         install: Callable[[str, str], None],
@@ -139,6 +143,10 @@ def install_filter(namespace: str, address: str) -> None:
     Raise Unavailable on failure.
     """
     _filter_frames(namespace, f"ip saddr {address} accept; arp saddr ip {address} accept")
+
+
+def set_mac_address(namespace: str, mac_address: str) -> None:
+    run("nsenter", f"--net={namespace}", "ip", "link", "set", INTERFACE, "address", mac_address)
 
 
 def install_mac_filter(namespace: str, mac_address: str) -> None:
