@@ -79,6 +79,14 @@ def test_control_sockets_lie_in_a_private_directory(runtime_dir: Path) -> None:
 def test_unsuitable_directory_is_not_used_for_control_sockets(
     fault: str, runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Keep the other candidates from being created on this machine.
+    make = os.mkdir
+
+    def make_inside(path: str | Path, mode: int = 0o777) -> None:
+        if Path(path).is_relative_to(runtime_dir):
+            make(path, mode)
+
+    monkeypatch.setattr(os, "mkdir", make_inside)
     if fault == "open to others":
         (runtime_dir / "cube-ssh").mkdir(0o755)
     elif fault == "a link":
@@ -87,7 +95,7 @@ def test_unsuitable_directory_is_not_used_for_control_sockets(
         inner = runtime_dir / ("x" * 20 if fault == "too long" else "a b")
         inner.mkdir()
         monkeypatch.setenv("XDG_RUNTIME_DIR", str(inner))
-    assert not control_dir().startswith(str(runtime_dir))
+    assert str(runtime_dir) not in " ".join(parse_destination("host").argv())
 
 
 @pytest.mark.parametrize(
