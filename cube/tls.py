@@ -130,7 +130,7 @@ def _isolated(call: Callable[..., T], *arguments: object) -> T:
     except OSError as error:
         if not isinstance(error, ssl.SSLError | TimeoutError):
             # Creating a connection object is the only way to make Python clear the queue.
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+            unauthenticated_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
         raise
 
 
