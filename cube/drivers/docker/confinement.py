@@ -100,10 +100,10 @@ class Confinement:
             own.set()
 
     def restore_mac_address(self, inspected: Raw | None, mac_address: str) -> None:
-        """Give a container that has just started its MAC address, if the engine chose another.
+        """Give a running container its MAC address, if the engine chose another.
 
         Docker Engine 26 ignores the address when a stopped container is connected to a network again,
-        and the host would drop all of its packets. Call this on a thread, before confine().
+        and the host would drop all of its packets. confine() does this itself in the cluster's network.
         """
         if self._identities is None or inspected is None or not inspected["State"]["Running"]:
             return
@@ -131,6 +131,8 @@ class Confinement:
         if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
             if name := _chosen_name(config.get("Hostname") or ""):  # it may be an earlier agent's
                 self._host_names[task_id] = name
+            with contextlib.suppress(Unavailable):
+                self.restore_mac_address(inspected, self._identities.mac_address(task_id))
             is_confined = self._identities.confine(inspected["Id"], state["Pid"], address)
         elif (mac := networks.get("bridge", {}).get("MacAddress", "")).startswith(
             BRIDGE_MAC_PREFIX

@@ -425,8 +425,8 @@ class DockerDriver:
                 self._footprints.started(launch.task_id, seen.handle)
             if endpoint.mac_address or (launch.mac_address and launch.network is None):
                 inspected = containers.find(client, self._labels, launch.task_id, launch.attempt)
-                mac_address = endpoint.mac_address or launch.mac_address
-                self._confinement.restore_mac_address(inspected, mac_address)
+                if not endpoint.mac_address:
+                    self._confinement.restore_mac_address(inspected, launch.mac_address)
                 self._confinement.confine(inspected)
             return seen
 
