@@ -130,13 +130,13 @@ def log_in_over_ssh(
             contexts, addresses, ca_pem, created.token, name, yes=yes, token_id=created.id
         )
     if not token and ask_token is not None:
-        note(f"{first} has no sudo without a password, so an API token is needed")
+        note(f"{first} cannot run sudo without a password, so an API token is needed")
         token = ask_token()
     if not token or not (ca_pem or check_ca):
         raise CommandError(
             FORBIDDEN,
             f"cannot create an API token as {first}",
-            f"this account cannot read {data_dir}, and has no sudo without a password",
+            f"this account can neither read {data_dir} nor run sudo without a password",
             f"cube login {first.url}    asks for a token",
         )
     return save_context(contexts, addresses, ca_pem or offered_ca, token, name, yes=yes)

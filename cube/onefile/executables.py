@@ -52,5 +52,5 @@ def _own_executable(architecture: Architecture) -> Path:
     raise BuildError(
         f"there is no executable for {architecture} hosts",
         why,
-        "pipx install .    in a clone of Cube, installs a cube that builds for any host",
+        "pipx install .    in a clone of Cube; that installation can build for any host",
     )
