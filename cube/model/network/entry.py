@@ -1,0 +1,67 @@
+"""Find the entry nodes, which are the nodes that visitors of sites should be sent to."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import ipaddress
+
+from cube.model.cluster import ClusterState, Node, port_key
+from cube.model.ids import NodeId
+from cube.model.job import Protocol
+from cube.model.lifecycle import NodeStatus
+from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_JOB
+
+_PROXY_PORTS = frozenset(port_key(port, Protocol.TCP) for port in (HTTP_PORT, HTTPS_PORT))
+
+
+class Obstacle(enum.StrEnum):
+    """The reason why a node is not an entry node. The first that applies counts."""
+
+    DOWN = "down"  # also while its host shuts down
+    DRAINED = "drained"
+    PORT_TAKEN = "port_taken"  # another program has port 80 or 443
+    NO_PROXY = "no_proxy"
+    SUSPECT = "suspect"  # also while its agent restarts; the node probably still serves
+
+
+def entry_nodes(state: ClusterState) -> tuple[Node, ...]:
+    """Return the nodes that are ready, are not drained and have a healthy proxy, sorted by name."""
+    excluded = obstacles(state)
+    found = (node for node in state.nodes.values() if node.id not in excluded)
+    return tuple(sorted(found, key=lambda node: node.name))
+
+
+def obstacles(state: ClusterState) -> dict[NodeId, Obstacle]:
+    """Return the obstacle of each node that is not an entry node."""
+    job = state.job_named(INGRESS_JOB)
+    proxies = (state.tasks[task_id] for task_id in (state.ids_of_job(job.id) if job else ()))
+    with_proxy = {task.node_id for task in proxies if task.live and task.serving}
+    return {
+        node.id: obstacle
+        for node in state.nodes.values()
+        if (obstacle := _obstacle(node, node.id in with_proxy))
+    }
+
+
+def _obstacle(node: Node, has_proxy: bool) -> Obstacle | None:
+    if node.may_be_removed or node.shutdown is not None:
+        return Obstacle.DOWN
+    if node.drain_deadline_ms is not None:
+        return Obstacle.DRAINED
+    if not _PROXY_PORTS.isdisjoint(node.facts.mesh.ports_taken):
+        return Obstacle.PORT_TAKEN
+    if not has_proxy:
+        return Obstacle.NO_PROXY
+    return None if node.status is NodeStatus.READY else Obstacle.SUSPECT
+
+
+def public_addresses(node: Node) -> tuple[str, ...]:
+    """Return the IP addresses at which visitors reach the node, in their canonical form.
+
+    A node has one, which is that of `--public` or else the advertised one. The result is empty if
+    that is a host name (`node.facts.public_host`).
+    """
+    with contextlib.suppress(ValueError):
+        return (str(ipaddress.ip_address(node.facts.public_host.strip("[]"))),)
+    return ()

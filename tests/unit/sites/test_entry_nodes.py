@@ -1,0 +1,78 @@
+"""Tests for the choice of the nodes that visitors are sent to."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model.cluster import Node, port_key
+from cube.model.ids import NodeId
+from cube.model.job import Protocol
+from cube.model.lifecycle import BRAKED, Desired, Health, NodeStatus, TaskState
+from cube.model.network.addressing import Mesh
+from cube.model.network.entry import Obstacle, entry_nodes, obstacles, public_addresses
+from cube.model.restarts import Shutdown
+from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
+from tests.fakes.site_cluster import SiteCluster
+
+N2 = NodeId("id-n2")
+
+
+def taken(port: int) -> dict[str, Any]:
+    return {"facts": mesh_facts("n2", mesh=Mesh(ports_taken=(port_key(port, Protocol.TCP),)))}
+
+
+@pytest.mark.parametrize(
+    ("node", "proxy", "expected"),
+    [
+        ({}, {}, None),
+        ({"eligible": False}, {}, None),
+        (taken(8080), {}, None),
+        ({"status": NodeStatus.DOWN}, {}, Obstacle.DOWN),
+        ({"status": NodeStatus.LEFT}, {}, Obstacle.DOWN),
+        ({"status": NodeStatus.SUSPECT, "status_reason": BRAKED}, {}, Obstacle.DOWN),
+        ({"shutdown": Shutdown()}, {}, Obstacle.DOWN),
+        ({"status": NodeStatus.DOWN, "drain_deadline_ms": 1}, {}, Obstacle.DOWN),
+        ({"drain_deadline_ms": 1}, {}, Obstacle.DRAINED),
+        (taken(443), {}, Obstacle.PORT_TAKEN),
+        ({}, {"health": Health.UNHEALTHY}, Obstacle.NO_PROXY),
+        ({}, {"state": TaskState.STARTING}, Obstacle.NO_PROXY),
+        ({}, {"desired": Desired.STOP}, Obstacle.NO_PROXY),
+        ({"status": NodeStatus.SUSPECT}, {}, Obstacle.SUSPECT),
+    ],
+)
+def test_node_is_an_entry_node_unless_it_has_an_obstacle(
+    node: dict[str, Any], proxy: dict[str, Any], expected: Obstacle | None
+) -> None:
+    state = SiteCluster().state
+    [task] = state.tasks_of_node(N2)
+    state = replace(
+        state,
+        nodes=state.nodes.set(N2, replace(state.nodes[N2], **node)),
+        tasks=state.tasks.set(task.id, replace(task, **proxy)),
+    )
+    assert obstacles(state).get(N2) is expected
+    names = [one.name for one in entry_nodes(state)]
+    assert names == (["n1", "n3"] if expected else ["n1", "n2", "n3"])
+
+
+def test_cluster_without_proxies_has_no_entry_nodes() -> None:
+    assert entry_nodes(MeshCluster("n1").state) == ()
+
+
+@pytest.mark.parametrize(
+    ("advertise", "public", "expected"),
+    [
+        ("10.0.0.1", "", ("10.0.0.1",)),
+        ("10.0.0.1", "203.0.113.1", ("203.0.113.1",)),
+        ("10.0.0.1", "[2001:DB8:0::1]", ("2001:db8::1",)),
+        ("10.0.0.1", "n1.example.com", ()),
+    ],
+)
+def test_public_address_takes_precedence_over_the_advertised_one(
+    advertise: str, public: str, expected: tuple[str, ...]
+) -> None:
+    node = Node(id=N2, name="n2", facts=mesh_facts("n2", advertise=advertise, public=public))
+    assert public_addresses(node) == expected
