@@ -67,6 +67,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.disposable": 5,
     "GroupSpec.endpoint_mode": 5,
     "GroupSpec.time_limit_ms": 5,
+    "IngressSettings.address": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
     "JobVersion.platforms": 5,

@@ -38,10 +38,12 @@ class IngressSettings(msgspec.Struct, frozen=True):
     """Cluster-wide settings of the proxy. `image` must contain the `caddy` program.
 
     `trusted_proxies` lists the networks, in CIDR notation, whose X-Forwarded-* headers are kept.
+    `address` is the floating address, which one node at a time holds, or "" if there is none.
     """
 
     image: str = "caddy:2"
     trusted_proxies: tuple[str, ...] = ()
+    address: str = ""
 
     @property
     def source(self) -> str:

@@ -158,6 +158,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     ingress_trusted_proxies: str = ""
     volume_standby: str = "off"  # the default time between a volume's copies to another host
     volume_backups: bool = True  # False if nothing is written to the repository, as after a restore
+    ingress_address: str = ""  # the floating address of the sites; empty if there is none
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
 from cube.model.outcome import Done
+from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.standby_rules import INTERVAL_MS_MAX
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
 from cube.model.storage.repository import (
@@ -78,6 +79,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_acme_ca: str | None = None
     ingress_image: str | None = None
     ingress_trusted_proxies: str | None = None
+    ingress_address: str | None = None
     level: str | None = None
     volume_repository: str | None = None
     volume_bandwidth: str | int | None = None
@@ -203,14 +205,27 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
 
 def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
     image, proxies = body.ingress_image, body.ingress_trusted_proxies
-    if image is None and proxies is None:
-        return None
     if image is not None and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
         raise invalid("ingress_image", 'is not an image: write a reference such as "caddy:2"')
-    return IngressSettings(
-        current.image if image is None else image,
-        current.trusted_proxies if proxies is None else _trusted_proxies(proxies),
-    )
+    changed = current
+    if image is not None:
+        changed = msgspec.structs.replace(changed, image=image)
+    if proxies is not None:
+        changed = msgspec.structs.replace(changed, trusted_proxies=_trusted_proxies(proxies))
+    if body.ingress_address is not None:
+        changed = msgspec.structs.replace(changed, address=_floating_address(body.ingress_address))
+    return None if changed == current else changed
+
+
+def _floating_address(text: str) -> str:
+    if text in ("", OFF):
+        return ""
+    if ":" in text:
+        raise invalid("ingress_address", "must be an IPv4 address; IPv6 is not supported")
+    if not is_host_ipv4(text) or is_loopback(text):
+        problem = f"must be an unused address of the hosts' LAN, such as 192.168.1.50, or {OFF}"
+        raise invalid("ingress_address", problem)
+    return text
 
 
 def _trusted_proxies(text: str) -> tuple[str, ...]:
@@ -303,4 +318,5 @@ def _view(state: ClusterState) -> SettingsView:
         ",".join(settings.ingress.trusted_proxies),
         exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
         not settings.volumes.is_read_only,
+        ingress_address=settings.ingress.address,
     )

@@ -63,7 +63,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     ingress_email=ADDRESS receives the certificate authority's warnings. ingress_acme_ca=FILE is the
     CA certificate of a private authority (if empty, the hosts' trusted CAs are used). ingress_image
     is the image of the proxy that serves sites. ingress_trusted_proxies=NETWORK,... lists the load
-    balancers that may report a client's address in X-Forwarded-For.
+    balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
+    unused address of the hosts' LAN, which moves to another host when one fails (off removes it).
 
     Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
     in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
@@ -102,6 +103,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["ingress_acme_ca", "set" if shown.ingress_acme_ca else "-"],
         ["ingress_image", shown.ingress_image or "-"],
         ["ingress_trusted_proxies", shown.ingress_trusted_proxies or "-"],
+        ["ingress_address", shown.ingress_address or "-"],
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
@@ -132,6 +134,7 @@ _EXAMPLES = (
     "ingress_acme_ca=root-ca.pem",
     "ingress_image=caddy:2",
     "ingress_trusted_proxies=10.0.0.0/24",
+    "ingress_address=192.168.1.50",
     "volume_repository=s3:https://s3.example.com/bucket",
     "volume_bandwidth=50M",
     "volume_password_saved=on",
