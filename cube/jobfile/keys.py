@@ -94,8 +94,10 @@ _STORED_KEY = re.compile(f"(secret|config)/{STORED_NAME.pattern}")
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_LABEL}(\.{_LABEL})*(/[A-Za-z0-9._~/-]{{0,200}})?")
-_SITE_ACCEPTED = 'write "shop.example.com" or "example.com/shop"'
+# Clients reject a certificate for a wildcard directly below a top-level domain.
+_HOST = rf"(\*\.{_LABEL}\.)?{_LABEL}(\.{_LABEL})*"
+SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_HOST}(/[A-Za-z0-9._~/-]{{0,200}})?")
+_SITE_ACCEPTED = 'write "shop.example.com", "example.com/shop" or "*.example.com"'
 _ENV_VALUE = {
     "type": sorted([*SCALARS, "object"]),
     "properties": {

@@ -35,9 +35,11 @@ from cube.model.job import (
     JobSpec,
     PortSpec,
 )
+from cube.model.network.ingress import is_wildcard
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.storage.copies import inner_paths
+from cube.model.storage.stored_values import CERT
 from cube.model.units import listed
 
 LEVEL = 5  # the highest feature level that this release supports
@@ -135,6 +137,7 @@ UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined
 LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopback address
 MOUNT_POINTS_LEVEL = 5  # from then on, all nodes create mount points in read-only volumes
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
+WILDCARDS_LEVEL = 5  # from then on, sites and their certificates may have wildcard names
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
 
@@ -219,6 +222,11 @@ def usable(
         port.publish and port.address for g in groups for port in g.ports.values()
     ):
         wanted = max(wanted, LOOPBACK_LEVEL)  # an older node would open it to everyone
+    names = [site for group in groups for site in group.ingress]
+    if isinstance(body, c.StoreVersion):
+        names.append(body.name.removeprefix(CERT))
+    if state.level < WILDCARDS_LEVEL and any(map(is_wildcard, names)):
+        wanted = max(wanted, WILDCARDS_LEVEL)
     if isinstance(body, c.SubmitJob) and state.level < LARGE_JOBS_LEVEL and _is_large(body.spec):
         wanted = max(wanted, LARGE_JOBS_LEVEL)
     if isinstance(body, c.SubmitJob) and state.level < MOUNT_POINTS_LEVEL:

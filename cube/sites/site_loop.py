@@ -18,7 +18,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
-from cube.sites.core.certificates import secret_of
+from cube.sites.core.certificates import served_secret
 from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
@@ -60,8 +60,8 @@ class SiteLoop:
         self._why_not = why_not
         self._planner = SitePlanner(node_id)
         self._caught_up = asyncio.Event()
-        # parsed certificate secrets, by host
-        self._parsed_secrets: dict[str, tuple[Stored | None, Certificate | None]] = {}
+        # parsed certificate secrets, by name
+        self._parsed_secrets: dict[str, tuple[Stored, Certificate | None]] = {}
         self._document_inputs: tuple[object, ...] = ()
         self._cached_document = b""  # the last configuration built
         # the proxy's identity and the configuration sent to it
@@ -134,13 +134,12 @@ class SiteLoop:
 
     def _certificate(self, state: ClusterState, host: str) -> Certificate:
         """Return the certificate from the host's secret if it is usable, or else a generated one."""
-        stored = secret_of(state, host)
-        cached = self._parsed_secrets.get(host)
-        if cached is None or cached[0] is not stored:
-            read = None if stored is None else self._open(stored.name)
-            cached = self._parsed_secrets[host] = (stored, read)
-        if cached[1] is not None:
-            return cached[1]
+        if stored := served_secret(state, host):
+            cached = self._parsed_secrets.get(stored.name)
+            if cached is None or cached[0] is not stored:
+                cached = self._parsed_secrets[stored.name] = (stored, self._open(stored.name))
+            if cached[1] is not None:
+                return cached[1]
         return self._certificates.make(self._values.site_key(), host, self._clock.now_ms())
 
     def _open(self, name: str) -> Certificate | None:

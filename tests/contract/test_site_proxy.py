@@ -22,7 +22,7 @@ from cube.model.errors import Unavailable
 from cube.model.network.ingress import DIRECTORY
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
-from cube.sites.core.proxy_config import Site, document
+from cube.sites.core.proxy_config import Certificate, Site, document
 from tests.support.ports import free_ports
 from tests.support.programs import find_program
 
@@ -41,8 +41,13 @@ class CaddyProcess:
         self._directory = data / "proxy" / "config"
         self._process: subprocess.Popen[bytes] | None = None
 
-    def document(self, *sites: Site, trusted: tuple[str, ...] = ()) -> bytes:
-        certificates = {site.host: CERTIFICATE for site in sites}
+    def document(
+        self,
+        *sites: Site,
+        trusted: tuple[str, ...] = (),
+        certificates: dict[str, Certificate] | None = None,
+    ) -> bytes:
+        certificates = certificates or {site.host: CERTIFICATE for site in sites}
         made: Any = document(sites, certificates, trusted)
         for server, port in zip(("http", "https"), self.ports, strict=True):
             if server in made["apps"]["http"]["servers"]:

@@ -8,7 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cube.model.job import GroupSpec, JobSpec, PortSpec
-from cube.model.network.ingress import site_name, sites_of
+from cube.model.levels import LEVEL, WILDCARDS_LEVEL
+from cube.model.network.ingress import SiteName, is_wildcard, site_name, sites_of, wildcard_of
 from cube.model.security.apps import App, NameKind
 
 Sites = Mapping[str, str]  # maps sites to reasons, or to job names
@@ -24,6 +25,7 @@ class SiteRights(msgspec.Struct, frozen=True):
     is_operator: bool = True
     app: str = ""
     grants: App = App()
+    level: int = LEVEL
 
     def refusals(self, spec: JobSpec) -> dict[str, str]:
         """Map each of the job's sites that it cannot have to the reason."""
@@ -33,16 +35,23 @@ class SiteRights(msgspec.Struct, frozen=True):
     def refusal(self, job: str, site: str) -> str:
         """Return the reason why the job cannot have the site, or ""."""
         name = NameKind.SITE.of(site)
+        if is_wildcard(site) and self.level < WILDCARDS_LEVEL:
+            return "wildcards are available once the cluster's upgrade is complete"
         if self.app and not self.grants.may_use(name):
             return f"an operator must first run `cube app grant {self.app} {name}`"
         if owner := self.owners.get(site):
             return "" if owner == job else f"{self._shown(owner)} has that site"
         host = site_name(site).host
-        users = [user for other, user in self.owners.items() if site_name(other).host == host]
+        if not self._users(host):
+            host = wildcard_of(host)
+        users = self._users(host)
         owner = self.owners.get(host) or (job if job in users else min(users, default=job))
         if owner == job or self.is_operator or self.app:
             return ""
         return f"{host} belongs to job {owner}, and only an operator can share it"
+
+    def _users(self, host: str) -> list[str]:
+        return [user for other, user in self.owners.items() if site_name(other).host == host]
 
     def _shown(self, job: str) -> str:
         is_hidden = self.app and NameKind.JOB.of(job) not in self.grants.owned
@@ -59,7 +68,7 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
     for site in refused:
         steps = spec.groups[sites[site_name(site)]].middlewares
         if any(step.may_restrict and step.applies_to(site) for step in steps):
-            for outer in (str(other) for other in sites if site.startswith(f"{other}/")):
+            for outer in (str(other) for other in sites if _contains(other, site_name(site))):
                 reasons.setdefault(outer, f"it would also get the requests for {site}")
     warnings = [
         f"{site} does not lead to service {name} after all: {reasons[site]}"
@@ -69,6 +78,15 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
     ]
     groups = {name: _without(group, reasons) for name, group in spec.groups.items()}
     return replace(spec, groups=groups), warnings
+
+
+def _contains(outer: SiteName, inner: SiteName) -> bool:
+    """Return True if `outer` would get some of the requests for `inner` in its absence."""
+    mine, theirs = f"{outer.path}/", f"{inner.path}/"
+    if outer.host == inner.host:
+        return theirs.startswith(mine)
+    overlaps = theirs.startswith(mine) or mine.startswith(theirs)
+    return overlaps and outer.host == wildcard_of(inner.host)
 
 
 def _without(group: GroupSpec, removed: Sites) -> GroupSpec:

@@ -72,6 +72,16 @@ def site_name(text: str) -> SiteName:
     return SiteName(host.lower(), f"{slash}{path}".rstrip("/"))
 
 
+def is_wildcard(host: str) -> bool:
+    """Return True for a name like `*.example.com`, whose `*` stands for exactly one label."""
+    return host.startswith("*.")
+
+
+def wildcard_of(host: str) -> str:
+    """Return the wildcard that covers a host name. A wildcard covers itself."""
+    return f"*.{host.partition('.')[2]}"
+
+
 def has_valid_punycode(host: str) -> bool:
     """Return True if every `xn--` label of a lower-case host name is valid Punycode (RFC 3492).
 

@@ -19,7 +19,7 @@ NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")
 # Name prefix of the secrets that hold a site's certificate and key. Jobs cannot reference them.
 CERT = "cert/"
 NOTIFY = "notify/"  # name prefix of the secrets that hold the URLs of notification targets
-_CERT_NAME = re.compile(r"cert/[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+_CERT_NAME = re.compile(r"cert/(\*\.)?[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 NAME_ACCEPTED = "letters, digits, . _ and -, 1 to 128 characters, a letter or digit at either end"
 
 

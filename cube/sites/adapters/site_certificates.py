@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.model.errors import BadPacket
+from cube.model.network.ingress import wildcard_of
 from cube.sites.core.proxy_config import Certificate
 from cube.trust.adapters.authority import usage
 
@@ -123,7 +124,7 @@ def read(pem: bytes, host: str) -> Certificate:
     if certificates[0].public_key() != key.public_key():
         raise BadPacket("its key does not belong to its first certificate")
     names = _names(certificates[0])
-    if host not in names and f"*.{host.partition('.')[2]}" not in names:
+    if host not in names and wildcard_of(host) not in names:
         listed_names = ", ".join(names[:NAMED_MAX]) or "nobody"
         raise BadPacket(f"its first certificate is for {listed_names}, not for {host}")
     text = "".join(

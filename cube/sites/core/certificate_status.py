@@ -7,10 +7,9 @@ import datetime
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.network.certificates import OFF, CertificateStage, SiteCertificate
-from cube.model.storage.stored_values import CERT
 from cube.model.units import format_duration
 from cube.model.views.services import SiteView
-from cube.sites.core.certificates import secret_of
+from cube.sites.core.certificates import secret_of, users_secret
 from cube.sites.core.certified_names import names_of
 
 
@@ -19,9 +18,9 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
 
     The `certificate` field is a phrase such as `valid until 2027-03-18`.
     """
+    if own := users_secret(state, name):
+        return SiteView(name, "own", f"from secret {own.name}")
     secret, certificate = secret_of(state, name), state.certificates.get(name)
-    if secret is not None and secret.is_user_provided:
-        return SiteView(name, "own", f"from secret {CERT}{name}")
     is_off = state.settings.certificates.acme == OFF
     if certificate is not None and secret is not None and certificate.until_ms > now_ms:
         problem = "ingress_acme is off" if is_off else _problem(certificate, now_ms)

@@ -17,6 +17,7 @@ from cube.model.network.certificates import (
     CertificateStage,
     SiteCertificate,
 )
+from cube.model.network.ingress import wildcard_of
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
 # delay before retrying a rejected order; doubles with each rejection
@@ -69,8 +70,7 @@ def decide(
         return SleepUntil(None)
     due: list[tuple[bool, bool, int, str]] = []
     for name in names:
-        secret = secret_of(state, name)
-        if secret is not None and secret.is_user_provided:
+        if users_secret(state, name) is not None:
             continue
         certificate = state.certificates.get(name)
         is_ordering = certificate is not None and certificate.stage is CertificateStage.ORDERING
@@ -136,6 +136,19 @@ def pause_ms(age_ms: int) -> int:
 
 def secret_of(state: ClusterState, name: str) -> Stored | None:
     return state.stored.get(StoredRef(StoredKind.SECRET, f"{CERT}{name}").key)
+
+
+def users_secret(state: ClusterState, name: str) -> Stored | None:
+    """Return the certificate that a user supplied for the name, or else for its wildcard."""
+    secrets = (secret_of(state, name), secret_of(state, wildcard_of(name)))
+    return next((one for one in secrets if one is not None and one.is_user_provided), None)
+
+
+def served_secret(state: ClusterState, name: str) -> Stored | None:
+    """Return the secret with the name's certificate. A wildcard's serves until it has its own."""
+    return (
+        users_secret(state, name) or secret_of(state, name) or secret_of(state, wildcard_of(name))
+    )
 
 
 # State transitions of a certificate

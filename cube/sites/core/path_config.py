@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from cube.sites.core.host_config import any_host
 from cube.sites.core.middleware_config import AMBIGUOUS_PATH, Handler
 
 # Caddy's matchers do not see the path as it was written, unless it is copied to a header.
@@ -21,7 +22,7 @@ _DOT_SEGMENT = rf"(?i)^[^?]*{_SLASH}{_DOT}{_DOT}?({_SLASH}|[;?]|%(25)*(00|23|3b|
 
 def dot_segment_route(hosts: Sequence[str]) -> dict[str, object]:
     """Return the route that rejects paths with a `.` or `..` segment, in any spelling."""
-    return {"match": [{"host": list(hosts)}], "handle": _reject(_target_matches(_DOT_SEGMENT))}
+    return {"match": any_host(hosts), "handle": _reject(_target_matches(_DOT_SEGMENT))}
 
 
 def path_matcher(path: str) -> dict[str, object]:

@@ -30,11 +30,16 @@ from cube.model.network.ingress import (
     SOCKET,
     SiteName,
     has_valid_punycode,
+    is_wildcard,
+    site_name,
     sites_of,
     uses_image_port,
+    wildcard_of,
 )
 from cube.model.parsing.addresses import join_address
+from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.task import Task
+from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
 from cube.sites.core.routing import JobRouter, Target, covering_site
@@ -78,6 +83,7 @@ class Site(msgspec.Struct, frozen=True):
     upstreams: tuple[str, ...]
     is_tls: bool = False  # whether the backends expect HTTPS
     middlewares: tuple[Middleware, ...] = ()
+    excluded_hosts: tuple[str, ...] = ()  # the names that a wildcard leaves to others
 
 
 class Certificate(msgspec.Struct, frozen=True):
@@ -108,11 +114,11 @@ class SitePlanner:
         self._last: tuple[Site, ...] = ()
 
     def plan(self, state: ClusterState) -> tuple[Site, ...]:
-        """Return the node's sites, sorted by host and then with longer paths first."""
+        """Return the node's sites, with wildcards last, and longer paths first within a host."""
         wanted = self._owners.of(state.jobs)
         ids = {job.id: None for job, _ in wanted.values()}
         tasks = [state.tasks_by_job.get(job_id) for job_id in ids]
-        inputs = (state.jobs, state.nodes, state.settings, *tasks)
+        inputs = (state.jobs, state.nodes, state.settings, state.apps, *tasks)
         if not are_same(inputs, self._inputs):
             self._inputs = inputs
             found = tuple(_sites(state, state.nodes.get(self._node_id), wanted))
@@ -137,8 +143,8 @@ def owners(jobs: immutables.Map[JobId, Job]) -> dict[SiteName, tuple[Job, str]]:
     return {site: found[site] for site in sorted(found, key=_match_order)}
 
 
-def _match_order(site: SiteName) -> tuple[str, int, str]:
-    return site.host, -len(site.path), site.path
+def _match_order(site: SiteName) -> tuple[bool, str, int, str]:
+    return is_wildcard(site.host), site.host, -len(site.path), site.path
 
 
 def _sites(
@@ -156,9 +162,40 @@ def _sites(
         if not has_valid_punycode(place.host):  # earlier releases accepted such names
             continue
         job, group = wanted[places[place]]
+        excluded = _excluded_hosts(state, wanted, job, places[place].host)
+        if place.host in excluded:
+            continue
         route, targets = routers[job.id].choose(place)
         backends = tuple(at for target in targets for at in _upstreams(state, node, job, target))
-        yield Site(place.host, place.path, job.name, group, backends, route.is_tls, route.steps)
+        yield Site(
+            place.host,
+            place.path,
+            job.name,
+            group,
+            backends,
+            route.is_tls,
+            route.steps,
+            excluded_hosts=excluded,
+        )
+
+
+def _excluded_hosts(
+    state: ClusterState, wanted: dict[SiteName, tuple[Job, str]], job: Job, host: str
+) -> tuple[str, ...]:
+    """Return the names that the job's wildcard `host` must not serve, whatever the path.
+
+    These are the names of other jobs' sites, and those that other applications were granted. The
+    job would otherwise get their cookies. Names on which it has a site of its own are exempt.
+    """
+    if not is_wildcard(host):
+        return ()
+    taken = {site.host for site in wanted}
+    if app := owner_of(state.apps, NameKind.JOB.of(job.name)):
+        granted = {name for other in state.apps.values() for name in other.granted}
+        others = map(split_name, granted.difference(state.apps[app].granted))
+        taken |= {site_name(text).host for kind, text in others if kind is NameKind.SITE}
+    taken -= {site.host for site, (owner, _) in wanted.items() if owner.id == job.id}
+    return tuple(sorted(name for name in taken if wildcard_of(name) == host))
 
 
 def _upstreams(state: ClusterState, node: Node | None, job: Job, target: Target) -> tuple[str, ...]:
@@ -300,7 +337,7 @@ def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]
 
 
 def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
-    match: dict[str, object] = {"host": [site.host]}
+    match = host_matcher(site.host, site.excluded_hosts)
     steps = list(handlers(site.middlewares))
     if site.path:
         match |= path_matcher(site.path)

@@ -16,7 +16,7 @@ from cube.model.exposure import newest_group, openings, serving_port
 from cube.model.job import GroupSpec, PortSpec
 from cube.model.lifecycle import Desired
 from cube.model.middlewares import Middleware
-from cube.model.network.ingress import SiteName, site_port, sites_of
+from cube.model.network.ingress import SiteName, is_wildcard, site_port, sites_of, wildcard_of
 from cube.model.task import Task
 from cube.network.core.job_plan import is_behind_proxy, replaced_version
 
@@ -54,12 +54,17 @@ class Target(NamedTuple):
 
 
 def covering_site(sites: Container[SiteName], place: SiteName) -> SiteName | None:
-    """Return the site with the longest path that contains `place`, if there is one."""
-    while place not in sites:
-        if not place.path:
-            return None
-        place = SiteName(place.host, place.path.rpartition("/")[0])
-    return place
+    """Return the site with the longest path that contains `place`, if there is one.
+
+    An exact name takes precedence over a wildcard, whatever their paths.
+    """
+    for host in (place.host, wildcard_of(place.host)):
+        site = SiteName(host, place.path)
+        while site.path and site not in sites:
+            site = SiteName(host, site.path.rpartition("/")[0])
+        if site in sites:
+            return site
+    return None
 
 
 class JobRouter:
@@ -79,8 +84,21 @@ class JobRouter:
         self._sites = {entry.version: sites_of(entry.spec) for entry in entries}
 
     def sites(self) -> set[SiteName]:
-        """Return the sites of all these versions."""
-        return {site for sites in self._sites.values() for site in sites}
+        """Return the sites of all these versions, and the other places where they disagree."""
+        found = {site for sites in self._sites.values() for site in sites}
+        # One version may serve a name through a wildcard's paths, and another as an exact name.
+        paths = [site for site in found if site.path and is_wildcard(site.host)]
+        crossings = {
+            SiteName(site.host, other.path)
+            for site in found
+            for other in paths
+            if other.host == wildcard_of(site.host)
+        }
+        return found | {
+            place
+            for place in crossings
+            if len({covering_site(sites, place) for sites in self._sites.values()}) > 1
+        }
 
     def choose(self, place: SiteName) -> tuple[Route, list[Target]]:
         """Return the route and the targets for `place`, which the newest version must expose."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.cluster import Job
 from cube.model.job import JobSpec
-from cube.model.network.ingress import SiteName, sites_of
+from cube.model.network.ingress import SiteName, sites_of, wildcard_of
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
@@ -33,7 +33,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     for site in sorted(new):
         if is_granted(draft, spec.name, NameKind.SITE.of(str(site))):
             continue  # an operator has allowed the job's application to use this site
-        owner = _owner(draft, site.host)
+        # An exact name would take its requests from the wildcard that covers it.
+        owner = _owner(draft, site.host) or _owner(draft, wildcard_of(site.host))
         if owner is not None and owner.name != spec.name:
             return Rejected(
                 RejectReason.REFUSED,

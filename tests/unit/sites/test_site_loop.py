@@ -179,3 +179,13 @@ def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_star
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
     with pytest.raises(DriverFailed, match="no operator"):
         world.loop.ready(launch(INGRESS_JOB, task.id))
+
+
+async def test_wildcard_certificate_serves_the_names_that_have_none_of_their_own() -> None:
+    async with running() as world:
+        world.site("a.shop.org")
+        world.proxy.start()
+        for host in ("*.shop.org", "a.shop.org"):
+            pem = signed(host)
+            world.secret(host, pem)
+            await world.until_served(pem.splitlines()[1])
