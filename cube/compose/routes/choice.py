@@ -14,7 +14,7 @@ import msgspec
 from cube.compose.routes.route import Match, Route, port_name
 from cube.jobfile.keys import SITE
 from cube.model.middlewares import Middleware
-from cube.model.network.ingress import INGRESS_MAX, SiteName, has_valid_punycode
+from cube.model.network.ingress import INGRESS_MAX, SiteName, has_valid_punycode, wildcard_of
 from cube.model.parsing.tree_reader import shown
 
 _ADDRESS = re.compile(r"[0-9.]+")
@@ -73,7 +73,7 @@ def _with_final_slash(choice: Choice, choices: list[Choice]) -> Choice:
         return choice
     if not any(
         other.route.may_restrict
-        and other.match.overlaps(choice.match)
+        and choice.match.overlaps(other.match)
         and path.startswith(other.match.path)
         for other in choices
     ):
@@ -128,10 +128,13 @@ def _conflict(choice: Choice, other: Choice) -> str:
         return ""
     mine, theirs = choice.match.site, other.match.site
     is_inside = len(theirs.path) > len(mine.path)
+    # Among sites, an exact name takes precedence over a wildcard, and then the longer path does.
+    is_exception = mine.host != theirs.host and mine.host == wildcard_of(theirs.host)
+    is_preferred = is_exception or (is_inside and mine.host == theirs.host)
     is_first = other.route.priority >= choice.route.priority
     name = shown(str(theirs)) if other.match.host else "another route"
     if other.route.guard:
-        is_exposed = is_first or is_inside or mine == theirs
+        is_exposed = is_first or is_inside or is_exception or mine == theirs
         return f"its requests could bypass the restrictions of {name}" if is_exposed else ""
     if other.treatment == choice.treatment:
         return ""
@@ -147,6 +150,8 @@ def _conflict(choice: Choice, other: Choice) -> str:
         is_tie = other.route.priority == choice.route.priority
         takes_over = is_first and not (is_tie and len(theirs.path) < len(mine.path))
         return f"it would also get the requests for {name}" if takes_over else ""
-    if is_inside or not is_first:
+    if is_preferred or not is_first:
         return ""
+    if mine.host != theirs.host:
+        return f"the route for {name} has a higher priority, and matches the same requests"
     return f"service {other.route.group} has a route for the same requests"

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 
 import msgspec
 
 from cube.model.middlewares import Middleware
-from cube.model.network.ingress import SiteName, site_name
+from cube.model.network.ingress import SiteName, site_name, wildcard_of
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
@@ -19,24 +20,26 @@ ALWAYS_FIRST = math.inf  # the priority of a route that may take precedence over
 class Match(msgspec.Struct, frozen=True):
     """The requests for a host whose path starts with a prefix. A host of None matches any host.
 
-    If `is_partial` is True, the route matches only some of these requests.
+    If `is_partial` is True, the route matches only some of these requests. If it also matches
+    other hosts, `pattern` is a regular expression that finds all of them.
     """
 
     host: str | None = None
     path: str = ""
     is_partial: bool = False
+    pattern: str = ""
 
     @property
     def site(self) -> SiteName:
         return site_name(f"{self.host or ''}{self.path}")
 
     def overlaps(self, other: Match) -> bool:
-        """Return True if a request could match both, for a service that ignores the case of paths."""
-        if (
-            len({host.removesuffix(".") for host in (self.host, other.host) if host is not None})
-            > 1
-        ):
-            return False
+        """Return True if a request for this site could match `other`, whatever its path's case."""
+        if self.host is not None and other.host is not None:
+            host, other_host = self.host.removesuffix("."), other.host.removesuffix(".")
+            is_shared = host in (other_host, wildcard_of(other_host))
+            if not is_shared and not (other.pattern and re.search(other.pattern, host)):
+                return False
         mine, theirs = self.site.path.lower(), other.site.path.lower()
         return mine.startswith(theirs) or theirs.startswith(mine)
 

@@ -17,7 +17,7 @@ from cube.jobfile.middlewares import MIDDLEWARE
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec, JobSpec, Protocol
-from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, sites_of
+from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, is_wildcard, sites_of
 
 MATCHES_MAX = 512  # maximum number of hosts and paths in a project; they are compared in pairs
 
@@ -74,7 +74,9 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
         # An index, as in `middlewares[0]`, is another way to write a list.
         key = re.sub(r"\[[0-9]+\]$", "", label.strip().lower())
         text = (as_text(value) or "").strip()
-        is_list = key in labels and key.endswith((".middlewares", ".entrypoints", ".prefixes"))
+        is_list = key in labels and key.endswith(
+            (".middlewares", ".entrypoints", ".sans", ".prefixes")
+        )
         labels[key] = f"{labels[key]},{text}" if is_list else text
     ports = {port.target for port in group.ports.values() if port.protocol is Protocol.TCP}
     for item in expose[:ITEMS_MAX] if isinstance(expose, list) else ():
@@ -201,6 +203,8 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         parts = [f"Cube serves {urls} from {port_name(route.port, route.is_tls)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):
             parts.append("a name that is not public gets a certificate from the cluster")
+        if any(map(is_wildcard, sites)):
+            parts.append("* stands for any one label")
         if any(choice.match.site.path for choice in found):
             parts.append("a path matches only whole segments")
         parts += [route.remark, "x-cube: {ingress: []} turns this off"]

@@ -13,6 +13,7 @@ import msgspec
 
 from cube.compose.routes.route import (
     ALWAYS_FIRST,
+    Match,
     Route,
     Service,
     by_name,
@@ -31,6 +32,7 @@ from cube.compose.routes.traefik_middlewares import (
     translate,
 )
 from cube.compose.routes.traefik_rule import parse_rule, parse_v1_rule
+from cube.model.network.ingress import is_wildcard
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
 
@@ -124,7 +126,26 @@ def _routers(service: Service, middlewares: Definitions) -> Iterator[Route]:
                 if not rest:
                     continue
                 route = msgspec.structs.replace(route, matches=rest)
-        yield msgspec.structs.replace(route, guard=route.guard or shared_guard)
+        yield _with_domains(
+            msgspec.structs.replace(route, guard=route.guard or shared_guard), options
+        )
+
+
+def _with_domains(route: Route, options: _Options) -> Route:
+    """Give a route for any host the names in `tls.domains`, for which Traefik has certificates."""
+    lists = (text for key, text in options.items() if key.startswith("tls.domains"))
+    names = dict.fromkeys(n for n in split_list(",".join(lists).lower()) if "/" not in n)
+    matches: list[Match] = []
+    for match in route.matches:
+        if names and match.host is None and not match.is_partial:
+            matches += [Match(name, match.path, pattern=".") for name in names]
+        else:
+            matches.append(match)
+    remarks = [route.remark]
+    if any(map(is_wildcard, names.keys() - {match.host for match in matches if match.host})):
+        remarks.append("each name gets its own certificate, instead of the wildcard in tls.domains")
+    remark = "; ".join(filter(None, remarks))
+    return msgspec.structs.replace(route, matches=tuple(matches), remark=remark)
 
 
 def _entry_points(options: _Options) -> list[str]:

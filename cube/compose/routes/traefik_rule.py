@@ -10,6 +10,7 @@ import re
 from collections import deque
 
 from cube.compose.routes.route import ANYTHING, Match
+from cube.compose.routes.traefik_hosts import host_matches
 
 RULE_CHARS_MAX = 4_096
 DEPTH_MAX = 16  # maximum nesting of parentheses and negations
@@ -37,7 +38,9 @@ def parse_v1_rule(rule: str) -> tuple[Match, ...]:
     try:
         for part in filter(str.strip, rule[:RULE_CHARS_MAX].split(";")):
             name, _, values = part.partition(":")
-            found = [_matcher(name.strip(), value.strip()) for value in values.split(",")]
+            found = [
+                m for value in values.split(",") for m in _matcher(name.strip(), value.strip())
+            ]
             matches = _both(matches, _limited(found))
     except ValueError:
         return (ANYTHING,)
@@ -72,7 +75,7 @@ def _operand(tokens: deque[str], depth: int) -> list[Match]:
             text = tokens.popleft()
             if len(text) < 2 or text[0] not in '`"':
                 raise ValueError("expected a string")
-            matches.append(_matcher(name, text[1:-1]))
+            matches += _matcher(name, text[1:-1])
     if not _take(tokens, ")"):
         raise ValueError("expected a closing parenthesis")
     return _limited(matches)
@@ -83,23 +86,30 @@ def _take(tokens: deque[str], token: str) -> bool:
     return bool(tokens) and tokens[0] == token and bool(tokens.popleft())
 
 
-def _matcher(name: str, value: str) -> Match:
+def _matcher(name: str, value: str) -> list[Match]:
     name = name.lower()
+    if name == "hostregexp":
+        return host_matches(value)
+    if name == "host" and value.startswith("*."):
+        return host_matches("{label}" + value[1:])
     if name in ("host", "hostheader") and "*" not in value and "/" not in value:
-        return Match(host=value.lower())
+        return [Match(host=value.lower())]
     if name in ("path", "pathprefix", "pathprefixstrip") and _PLAIN_PATH.fullmatch(value):
-        return Match(path=value, is_partial=name != "pathprefix")
-    return ANYTHING
+        return [Match(path=value, is_partial=name != "pathprefix")]
+    return [ANYTHING]
 
 
 def _both(left: list[Match], right: list[Match]) -> list[Match]:
     """Return the intersection of two sets of alternatives."""
+    if any(a.host and b.host and (a.pattern or b.pattern) for a in left for b in right):
+        raise ValueError("a host must match a pattern and something else")
     return _limited(
         [
             Match(
                 b.host if a.host is None else a.host,
                 max(a.path, b.path, key=len),
                 a.is_partial or b.is_partial,
+                a.pattern or b.pattern,
             )
             for a in left
             for b in right
