@@ -138,6 +138,7 @@ LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopbac
 MOUNT_POINTS_LEVEL = 5  # from then on, all nodes create mount points in read-only volumes
 TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone without a grant
 WILDCARDS_LEVEL = 5  # from then on, sites and their certificates may have wildcard names
+BALANCERS_LEVEL = 5  # from then on, all proxies listen on FORWARDED_PORT
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
 

@@ -18,6 +18,7 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
+from cube.sites.core.balancer_config import wants_visitors
 from cube.sites.core.certificates import served_secret
 from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
@@ -52,6 +53,7 @@ class SiteLoop:
         `why_not` returns the reason why this node's containers cannot mount host directories, or ""
         if they can.
         """
+        self._node_id = node_id
         self._states = states
         self._proxy = proxy
         self._certificates = certificates
@@ -69,6 +71,7 @@ class SiteLoop:
         # The ACME challenges last given to the proxy. Starts as None so that the first update always
         # replaces any that a previous agent process left behind.
         self._served_challenges: dict[str, str] | None = None
+        self._is_passing: bool | None = None  # likewise for the health check
         self._last_error = ""
 
     def on_caught_up(self) -> None:
@@ -90,12 +93,16 @@ class SiteLoop:
             await asyncio.sleep(DEBOUNCE_S)
 
     async def _sync_proxy(self, state: ClusterState, mark: object) -> None:
-        """Send the current challenges and configuration to the proxy.
+        """Send the current health, challenges and configuration to the proxy.
 
         A rejected configuration is not retried until the configuration or the proxy changes.
         """
         wanted, challenges = self.document(state), dict(challenges_of(state))
+        is_passing = wants_visitors(state.nodes.get(self._node_id))
         try:
+            if is_passing != self._is_passing:
+                self._proxy.set_health(is_passing=is_passing)
+                self._is_passing = is_passing
             if challenges != self._served_challenges:
                 self._proxy.answer(challenges)
                 self._served_challenges = challenges

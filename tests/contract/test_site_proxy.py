@@ -35,7 +35,7 @@ class CaddyProcess:
     """A Caddy process on this host, with its own ports and a very long directory path."""
 
     def __init__(self, data: Path) -> None:
-        self.ports = free_ports(2)
+        self.ports = free_ports(3)
         self.disk = FileDisk(data)
         self.proxy = CaddyProxy(data)
         self._directory = data / "proxy" / "config"
@@ -49,7 +49,7 @@ class CaddyProcess:
     ) -> bytes:
         certificates = certificates or {site.host: CERTIFICATE for site in sites}
         made: Any = document(sites, certificates, trusted)
-        for server, port in zip(("http", "https"), self.ports, strict=True):
+        for server, port in zip(("http", "https", "forwarded"), self.ports, strict=True):
             if server in made["apps"]["http"]["servers"]:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]
         made["admin"]["listen"] = "unix/../admin/admin.sock"

@@ -18,6 +18,7 @@ class FakeSiteProxy:
         self.user = ""
         self.serving = b""
         self.answers_to: dict[str, str] = {}
+        self.is_passing = False
         self.loads = 0
         self.refusal = ""
         self.answers = True
@@ -34,6 +35,9 @@ class FakeSiteProxy:
 
     def answer(self, challenges: Mapping[str, str]) -> None:
         self.answers_to = dict(challenges)
+
+    def set_health(self, *, is_passing: bool) -> None:
+        self.is_passing = is_passing
 
     def mark(self) -> object:
         return self._started or None

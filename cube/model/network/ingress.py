@@ -23,6 +23,11 @@ from cube.model.resources import ASSUMED
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
 HTTP_PORT, HTTPS_PORT = 80, 443
+# A node without a healthy proxy sends the clients of its port 80 to this port of another node's
+# proxy. It differs from port 80 only in that the health check fails.
+FORWARDED_PORT = 7780
+HEALTH_PATH = "/.well-known/cube/health"
+HEALTH_FILE = "healthy"  # exists while the health check is to pass
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).
 DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"

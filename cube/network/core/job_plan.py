@@ -33,9 +33,10 @@ from cube.model.exposure import (
 )
 from cube.model.ids import NodeId
 from cube.model.job import EndpointMode, GroupSpec, OnCheckFailure, PortSpec, Protocol
+from cube.model.levels import BALANCERS_LEVEL
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import KeptAddress, service_address, task_address
-from cube.model.network.ingress import INGRESS_JOB
+from cube.model.network.ingress import FORWARDED_PORT, HTTP_PORT, INGRESS_JOB
 from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.reasons import TaskReason
@@ -463,7 +464,7 @@ class _JobPartBuilder:
                 exposed = self._behind(opening, near) or self._behind(
                     opening, preferred_backends(backends)
                 )
-                endpoints = self._rotate([backend.at(task_port) for backend, task_port in exposed])
+                endpoints = self._rotate([self._published_at(*one) for one in exposed])
                 if port.count > 1:
                     self._publish_range(port, exposed, is_leaving=is_leaving)
                     continue
@@ -474,6 +475,17 @@ class _JobPartBuilder:
                     endpoints = (*known.endpoints, *endpoints)
                 if is_leaving or known is None:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints, at)
+
+    def _published_at(self, backend: _Backend, port: TaskPort) -> Endpoint:
+        """Return the endpoint for a published port's clients.
+
+        Another host's proxy must not pass a load balancer's health check on behalf of this node.
+        """
+        is_http = self._job.name == INGRESS_JOB and port.target == HTTP_PORT
+        is_far = backend.task.number and not backend.place.is_near
+        if is_http and is_far and self._state.level >= BALANCERS_LEVEL:
+            return Endpoint(backend.address, FORWARDED_PORT)
+        return backend.at(port)
 
     def _behind(
         self, opening: Opening, backends: list[_Backend]

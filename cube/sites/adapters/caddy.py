@@ -2,8 +2,8 @@
 
 The proxy faces the internet, so nothing that it can write is trusted. It has two directories:
 
-- `proxy/config`, mounted read-only, holds the ACME challenge responses and the last accepted
-  configuration, so that the proxy can start without an agent.
+- `proxy/config`, mounted read-only, holds the ACME challenge responses, the health check's file
+  and the last accepted configuration, so that the proxy can start without an agent.
 - `proxy/admin`, mounted writable, holds the admin socket. The agent opens nothing else there.
 
 Other accounts cannot access the parent directory, so the modes of these two matter only inside the
@@ -30,6 +30,7 @@ from cube.model.network.ingress import (
     CHALLENGES,
     CONFIG_FILE,
     DIRECTORY,
+    HEALTH_FILE,
     PROXY_UID,
     SOCKET,
 )
@@ -91,6 +92,16 @@ class CaddyProxy:
                     path.unlink()
         except OSError as error:
             raise Unavailable(f"cannot remove old challenges: {error.strerror}") from error
+
+    def set_health(self, *, is_passing: bool) -> None:
+        path = self._config / HEALTH_FILE
+        try:
+            if is_passing:
+                path.touch()  # it is empty, so this works on a full disk
+            else:
+                path.unlink(missing_ok=True)
+        except OSError as error:
+            raise Unavailable(f"cannot change {path}: {error.strerror}") from error
 
     def _write(self, name: str, data: bytes) -> None:
         try:

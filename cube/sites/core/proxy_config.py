@@ -25,6 +25,7 @@ from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
     CHALLENGES,
     DIRECTORY,
+    FORWARDED_PORT,
     HTTP_PORT,
     HTTPS_PORT,
     SOCKET,
@@ -39,6 +40,7 @@ from cube.model.network.ingress import (
 from cube.model.parsing.addresses import join_address
 from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.task import Task
+from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
 from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
@@ -257,13 +259,18 @@ def document(
     if with_paths := redirecting | {site.host for site in sites if site.path}:
         routes.append(dot_segment_route(sorted(with_paths)))
     routes += [_route(site, trusted_proxies) for site in sites]
-    servers: dict[str, object] = {
-        "http": _server(HTTP_PORT, [_challenge_route(), *_redirect(hosts), _NOT_FOUND_ROUTE]),
-        "https": _server(HTTPS_PORT, [*routes, _NOT_FOUND_ROUTE])
-        | {"tls_connection_policies": [_policy(host) for host in hosts if host in certificates]},
+    routes.append(_NOT_FOUND_ROUTE)
+    plain = [*decrypted_routes(trusted_proxies, routes), *_redirect(hosts), _NOT_FOUND_ROUTE]
+    servers = {
+        name: _server(port, [_challenge_route(), health_route(is_forwarded=is_forwarded), *plain])
+        for name, port, is_forwarded in (
+            ("http", HTTP_PORT, False),
+            ("forwarded", FORWARDED_PORT, True),
+        )
     }
-    if not certificates:
-        del servers["https"]
+    if certified := [host for host in hosts if host in certificates]:
+        policies = [*map(_policy, certified), *nameless_policies(trusted_proxies, certified[0])]
+        servers["https"] = _server(HTTPS_PORT, routes) | {"tls_connection_policies": policies}
     return {
         "admin": {
             "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",

@@ -31,6 +31,10 @@ class SiteProxy(Protocol):
         """
         ...
 
+    def set_health(self, *, is_passing: bool) -> None:
+        """Make the health check for load balancers pass or fail. May raise Unavailable."""
+        ...
+
     def mark(self) -> object:
         """Return a value that changes whenever a new proxy starts, or None if there is no proxy."""
         ...

@@ -13,6 +13,7 @@ from cube.model.job import Protocol
 from cube.model.lifecycle import BRAKED, Desired, Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh
 from cube.model.network.entry import Obstacle, entry_nodes, obstacles, public_addresses
+from cube.model.network.ingress import FORWARDED_PORT
 from cube.model.restarts import Shutdown
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 from tests.fakes.site_cluster import SiteCluster
@@ -76,3 +77,18 @@ def test_public_address_takes_precedence_over_the_advertised_one(
 ) -> None:
     node = Node(id=N2, name="n2", facts=mesh_facts("n2", advertise=advertise, public=public))
     assert public_addresses(node) == expected
+
+
+@pytest.mark.parametrize(("level", "far_port"), [(4, 80), (5, FORWARDED_PORT)])
+def test_node_without_a_proxy_forwards_http_to_the_port_where_health_checks_fail(
+    level: int, far_port: int
+) -> None:
+    cluster = SiteCluster()
+    [proxy] = cluster.state.tasks_of_node(N2)
+    cluster.report(proxy, "completed")
+    cluster.state = replace(cluster.state, level=level)
+    for node, port in (("n1", 80), ("n2", far_port)):
+        found = {
+            one.port: {to.port for to in one.endpoints} for one in cluster.plan(node).published
+        }
+        assert found == {80: {port}, 443: {443}}

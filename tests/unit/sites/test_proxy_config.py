@@ -15,7 +15,7 @@ from cube.model.ids import NodeId
 from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.middlewares import Middleware
 from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
-from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
+from cube.model.network.ingress import FORWARDED_PORT, INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.task import Task
 from cube.sites.core.path_config import path_matcher
@@ -158,14 +158,14 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
 
 def test_acme_challenge_route_comes_first_and_exists_even_if_there_are_no_sites() -> None:
     cluster = MeshCluster("a")
-    [first, _] = servers(proxy_document(cluster))["http"]["routes"]
+    [first, _, _] = servers(proxy_document(cluster))["http"]["routes"]
     assert first["match"][0]["path"] == ["/.well-known/acme-challenge/*"]
     cluster.submit(job("shop", {"web": web("a.org")}))
     kinds = [
         route["handle"][0].get("status_code")
         for route in servers(proxy_document(cluster))["http"]["routes"]
     ]
-    assert kinds == [None, 308, 404]
+    assert kinds == [None, None, 308, 404]
 
 
 def test_certificate_shared_by_several_hosts_is_loaded_once() -> None:
@@ -186,7 +186,8 @@ def test_proxy_job_declares_every_port_that_the_proxy_is_configured_to_listen_on
     listened = {
         server["listen"][0] for server in servers(proxy_document(MeshCluster("a"))).values()
     }
-    assert listened <= {f":{port.target}" for port in ports.values()}
+    # Other nodes reach FORWARDED_PORT at the task's own address, so it needs no host port.
+    assert listened - {f":{FORWARDED_PORT}"} <= {f":{port.target}" for port in ports.values()}
     assert {port.protocol for port in ports.values()} == {Protocol.TCP}
 
 

@@ -14,6 +14,7 @@ from cube.model.ids import ClusterId, JobId, NodeId, TaskId
 from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.launch import Launch
 from cube.model.network.ingress import INGRESS_JOB, ingress_job
+from cube.model.restarts import AnnounceShutdown, ShutdownStep
 from cube.model.storage.stored_values import StoredKind
 from cube.sites import site_loop
 from cube.sites.adapters.site_certificates import X509SiteCertificates
@@ -126,6 +127,28 @@ async def test_acme_challenges_are_answered_without_reloading_proxy_config(
             challenges.clear()
             challenges[token] = f"{token}.thumb"
             await until(lambda: world.proxy.answers_to == challenges)
+        assert world.proxy.loads == loads
+
+
+async def test_health_check_fails_during_a_drain_or_shutdown_without_reloading_the_proxy() -> None:
+    node = NodeId("id-a")
+    async with running() as world:
+        world.site("shop.org")
+        world.proxy.start()
+        await world.until_served(b"shop.org")
+        loads = world.proxy.loads
+        for begin, end in (
+            (c.SetDrain(node, 300_000), c.SetDrain(node, None)),
+            (
+                AnnounceShutdown(node, ShutdownStep.STOPPING),
+                AnnounceShutdown(node, ShutdownStep.OVER),
+            ),
+        ):
+            await until(lambda: world.proxy.is_passing)
+            world.cluster.do(begin)
+            await until(lambda: not world.proxy.is_passing)
+            world.cluster.do(end)
+        await until(lambda: world.proxy.is_passing)
         assert world.proxy.loads == loads
 
 
