@@ -196,6 +196,7 @@ class Agent:
             note_use=self._measuring.writes.note_use,
             diagnose=diagnose,
             sender=self._sender,
+            dns=base.dns,
         )
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server

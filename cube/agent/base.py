@@ -20,6 +20,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.parsing.addresses import join_address
 from cube.ports.cluster import JoinRequest
+from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
@@ -74,6 +75,7 @@ class Base:
             cluster=self.cluster,
         )
         self.values = StoredValues(self.state, self.keyring, open_envelope, seal_envelope)
+        self.dns = ProcessDnsProvider(self.values.kept)
 
     def state(self) -> ClusterState:
         return self.feed.state

@@ -49,6 +49,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
 from cube.model.derived import Derived
 from cube.model.diagnostics.forecast import Forecast
+from cube.model.errors import Unavailable
 from cube.model.ids import CommandId
 from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Rejected
@@ -62,6 +63,7 @@ from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
 from cube.ports.notify import Sender
 from cube.ports.volumes import LocalVolumes
+from cube.sites.core.dns_interface import DnsProvider
 
 JSON = "application/json"
 # jobs with at most this many slots and tasks are processed on the event loop (about 20 ms)
@@ -225,6 +227,7 @@ class Api:
         note_use: Callable[[str], None] = lambda _: None,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
         sender: Sender | None = None,
+        dns: DnsProvider | None = None,
     ) -> None:
         """`new_id` must return a new random string each time. Without `access`, no token is needed."""
         self.access = access = access or Access()
@@ -273,6 +276,7 @@ class Api:
         self.sign_ins = SignInCodes()
         self.tunnels = RecentTunnels()
         self.note_use, self.diagnose, self.sender = note_use, diagnose, sender
+        self.dns = dns
         # tasks that serve streams; cancelled at shutdown
         self.long_requests: set[asyncio.Task[object]] = set()
         self._request_prefix, self._request_number = new_id()[:8], 0
@@ -283,6 +287,11 @@ class Api:
         This prevents a slow clock from extending a token's lifetime.
         """
         return max(self.cluster.state().now_ms, self.clock.now_ms())
+
+    def dns_provider(self) -> DnsProvider:
+        if self.dns is None:
+            raise Unavailable("this node cannot call DNS providers")
+        return self.dns
 
     def record_use(self, token_id: str) -> None:
         """Have a token's use written to the log, unless some node has done that lately."""

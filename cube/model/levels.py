@@ -35,6 +35,7 @@ from cube.model.job import (
     JobSpec,
     PortSpec,
 )
+from cube.model.network.dns import DNS_SECRET
 from cube.model.network.ingress import is_wildcard
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
@@ -51,6 +52,7 @@ SINCE: dict[str, int] = {
     "AdoptVolume": 5,
     "AnnounceShutdown": 5,
     "ApplyPlan.pulls": 5,
+    "DnsSettings": 5,
     "DockerOptions.metadata": 5,
     "DockerOptions.platform": 5,
     "DockerOptions.volumes": 5,
@@ -70,6 +72,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.endpoint_mode": 5,
     "GroupSpec.time_limit_ms": 5,
     "IngressSettings.address": 5,
+    "IngressSettings.dns": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
     "JobVersion.platforms": 5,
@@ -177,7 +180,9 @@ def features_used(value: object, since: Mapping[str, int]) -> Iterator[str]:
             for field in _fields(kind):
                 inner = getattr(value, field.name)
                 name = f"{kind.__name__}.{field.name}"
-                if name in since and inner != default_of(field):
+                if name in since:
+                    if inner == default_of(field):
+                        continue
                     yield name
                 yield from features_used(inner, since)
         case enum.Enum():
@@ -214,6 +219,8 @@ def usable(
     wanted = max((above[name] for name in features_used(body, above)), default=0)
     if isinstance(body, ChangeApp) and ANY_PORTS in body.names:
         wanted = above.get("PortSpec.any_host", wanted)
+    if isinstance(body, c.StoreVersion | c.RemoveStored) and body.name == DNS_SECRET:
+        wanted = above.get("IngressSettings.dns", wanted)
     groups = body.spec.groups.values() if isinstance(body, c.SubmitJob) else ()
     if state.level < UNMASKED_LEVEL and any(
         UNMASKED_PATHS in g.docker.security_opt for g in groups

@@ -24,6 +24,7 @@ from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakeLocalTasks, FakeNodeGc, FakePeers
+from tests.fakes.dns_provider import FakeDnsProvider
 from tests.fakes.document import FAULTS, check_response
 from tests.fakes.keys import keyring, stored_values
 from tests.fakes.sender import FakeSender
@@ -141,6 +142,7 @@ async def served(
         new_id=lambda: f"{node}-id-{next(numbers)}",
         blobs=blobs,
         sender=FakeSender(),
+        dns=FakeDnsProvider(),
     )
     app = make_app(api)
     app[FAULTS] = []

@@ -15,6 +15,7 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
+from cube.model.network.dns import DNS_SECRET
 from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural
@@ -60,6 +61,9 @@ def _set_command(kind: str) -> click.Command:
         note(f"{kind} {name} is at version {changed.version} ({plural(len(value), 'byte')})")
         if name.startswith(CERT):
             note(f"https://{name.removeprefix(CERT)} is served with it")
+            return
+        if name == DNS_SECRET:
+            note("to test it: cube cluster settings dns_provider=NAME dns_zone=ZONE")
             return
         if name in BACKUP_SECRETS:
             note("to test it: cube cluster settings volume_repository=ADDRESS")

@@ -18,6 +18,7 @@ from cube.model.job import (
     Protocol,
     UpdatePolicy,
 )
+from cube.model.network.dns import DnsSettings
 from cube.model.resources import ASSUMED
 
 INGRESS_JOB = "cube-ingress"
@@ -49,6 +50,7 @@ class IngressSettings(msgspec.Struct, frozen=True):
     image: str = "caddy:2"
     trusted_proxies: tuple[str, ...] = ()
     address: str = ""
+    dns: DnsSettings = DnsSettings()
 
     @property
     def source(self) -> str:

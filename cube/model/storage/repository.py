@@ -12,6 +12,8 @@ import contextlib
 import re
 from urllib.parse import quote
 
+from cube.model.network.dns import DNS_SECRET, parse_options
+
 # The names of these secrets contain a slash, so no job can use them. Only operators can set them.
 PASSWORD_SECRET = "backup/password"
 CREDENTIALS_SECRET = "backup/credentials"  # lines of KEY=VALUE for restic's environment
@@ -161,15 +163,14 @@ def _checked(key: str, value: str) -> str:
 
 
 def secret_error(name: str, value: bytes) -> str:
-    """Return why the value is invalid for the backup secret `name`, or "".
-
-    Secrets that are not in BACKUP_SECRETS are not checked.
-    """
+    """Return why the value is invalid for one of the cluster's own credentials, or ""."""
     try:
         if name == PASSWORD_SECRET:
             _ = parse_password(value)
         elif name == CREDENTIALS_SECRET:
             _ = parse_credentials(value)
+        elif name == DNS_SECRET:
+            _ = parse_options(value)
     except ValueError as error:
         return str(error)
     return ""

@@ -13,11 +13,13 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
+from cube.model.network.dns import DNS_SECRET
 from cube.model.storage.repository import BACKUP_SECRETS
 
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")
 # Name prefix of the secrets that hold a site's certificate and key. Jobs cannot reference them.
 CERT = "cert/"
+OPERATOR_SECRETS = (*BACKUP_SECRETS, DNS_SECRET)  # only operators may change these
 NOTIFY = "notify/"  # name prefix of the secrets that hold the URLs of notification targets
 _CERT_NAME = re.compile(r"cert/(\*\.)?[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 NAME_ACCEPTED = "letters, digits, . _ and -, 1 to 128 characters, a letter or digit at either end"
@@ -35,7 +37,7 @@ class StoredKind(enum.StrEnum):
 
 def is_name(kind: StoredKind, name: str) -> bool:
     """Return True if the name is valid for a secret or config of this kind."""
-    is_settable = name in BACKUP_SECRETS or _CERT_NAME.fullmatch(name) is not None
+    is_settable = name in OPERATOR_SECRETS or _CERT_NAME.fullmatch(name) is not None
     return (kind is StoredKind.SECRET and is_settable) or NAME.fullmatch(name) is not None
 
 

@@ -159,6 +159,9 @@ class SettingsView(msgspec.Struct, frozen=True):
     volume_standby: str = "off"  # the default time between a volume's copies to another host
     volume_backups: bool = True  # False if nothing is written to the repository, as after a restore
     ingress_address: str = ""  # the floating address of the sites; empty if there is none
+    dns_provider: str = "off"  # rfc2136, or the name of one of dns-lexicon's providers
+    dns_zone: str = ""  # the zone in which the sites' records follow the nodes
+    dns_ttl: str = "1m"
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from cube.model.belongings import is_from_project
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
+from cube.model.network.dns import DNS_SECRET
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
@@ -27,6 +28,7 @@ from cube.model.storage.stored_values import (
     NAME_ACCEPTED,
     NAMES_MAX,
     NOTIFY,
+    OPERATOR_SECRETS,
     SEALED_BYTES_MAX,
     STORE_BYTES_MAX,
     VERSIONS_KEPT,
@@ -68,6 +70,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     refs = list(refs_of(spec))
     if any(ref.name in BACKUP_SECRETS for ref in refs):
         return Rejected(RejectReason.REFUSED, "no job may use the secrets of the backup repository")
+    if any(ref.name == DNS_SECRET and draft.stored(ref.key) for ref in refs):
+        return Rejected(RejectReason.REFUSED, "no job may use the credentials of the DNS provider")
     if draft.notifications.targets and any(ref.name.startswith(NOTIFY) for ref in refs):
         return Rejected(RejectReason.REFUSED, "no job may use the URL of a notification target")
     missing = [ref for ref in refs if draft.stored(ref.key) is None]
@@ -116,7 +120,7 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     if error := _validation_error(body):
         return Rejected(RejectReason.INVALID, error)
     ref = StoredRef(body.kind, body.name)
-    if rejection := _admit_backup_secret(draft, ref):
+    if rejection := _admit_operator_secret(draft, ref):
         return rejection
     existing = draft.stored(ref.key)
     current_version = 0 if existing is None else existing.newest.version
@@ -169,12 +173,12 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     )
 
 
-def _admit_backup_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
-    """Reject a change to one of the backup repository's secrets unless an operator makes it.
+def _admit_operator_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
+    """Reject a change to one of the cluster's own credentials unless an operator makes it.
 
     Setting the password also clears `is_password_unsaved`, because the operator evidently knows it.
     """
-    if ref.name not in BACKUP_SECRETS:
+    if ref.name not in OPERATOR_SECRETS:
         return None
     if not is_operator(draft.trust, draft.actor):
         return Rejected(RejectReason.FORBIDDEN, f"only an operator may change {ref}")
@@ -286,7 +290,7 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
         return Rejected(
             RejectReason.REFUSED, f"{ref} belongs to a notification target; run {command}"
         )
-    if rejection := _admit_backup_secret(draft, ref):
+    if rejection := _admit_operator_secret(draft, ref):
         return rejection
     users = sorted({shown_job(draft, name) for name in users_of(draft, ref.key)})
     if users:

@@ -24,6 +24,15 @@ from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
+from cube.model.network.dns import (
+    DNS_SECRET,
+    PROVIDER,
+    RFC2136,
+    TTL_S_MAX,
+    TTL_S_MIN,
+    ZONE,
+    DnsSettings,
+)
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
@@ -80,6 +89,9 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_image: str | None = None
     ingress_trusted_proxies: str | None = None
     ingress_address: str | None = None
+    dns_provider: str | None = None
+    dns_zone: str | None = None
+    dns_ttl: Duration | None = None
     level: str | None = None
     volume_repository: str | None = None
     volume_bandwidth: str | int | None = None
@@ -97,6 +109,9 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     """Change the cluster's settings. Omitted settings keep their current values."""
     body, data = await read_json(call, SettingsBody)
     _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
+    if body.dns_provider is not None or body.dns_zone is not None:
+        await call.catch_up()
+        await _check_zone(call, _dns(call.state.settings.ingress.dns, body))
     repository_id = ""
     if body.volume_repository not in (None, "", OFF):
         await call.catch_up()  # the secrets may have just been set through another node
@@ -164,6 +179,17 @@ async def _check_repository(call: Call, address: str) -> str:
         raise Problem("refused", f"{what}: {failure.why}", hint=hint) from None
 
 
+async def _check_zone(call: Call, dns: DnsSettings) -> None:
+    """Raise Problem unless the provider accepts the credentials for the zone. Nothing is changed."""
+    if not dns.provider:
+        return
+    if not dns.zone:
+        raise invalid("dns_zone", "must be set together with dns_provider, as in example.com")
+    if failure := (await call.api.dns_provider().read(dns, [dns.zone]))[dns.zone].failure:
+        hint = f"check dns_provider and dns_zone, or run cube secret set {DNS_SECRET} FILE"
+        raise Problem("refused", f"cannot use the zone {dns.zone}: {failure}", hint=hint)
+
+
 def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:
     """Return the new network settings, or None if the request does not change them.
 
@@ -214,7 +240,25 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
         changed = msgspec.structs.replace(changed, trusted_proxies=_trusted_proxies(proxies))
     if body.ingress_address is not None:
         changed = msgspec.structs.replace(changed, address=_floating_address(body.ingress_address))
+    changed = msgspec.structs.replace(changed, dns=_dns(current.dns, body))
     return None if changed == current else changed
+
+
+def _dns(current: DnsSettings, body: SettingsBody) -> DnsSettings:
+    provider, zone, ttl_s = current.provider, current.zone, current.ttl_s
+    if body.dns_provider is not None:
+        provider = "" if body.dns_provider == OFF else body.dns_provider.lower()
+        if provider and not PROVIDER.fullmatch(provider):
+            raise invalid("dns_provider", f"must be a name such as cloudflare, {RFC2136} or {OFF}")
+    if body.dns_zone is not None:
+        zone = body.dns_zone.lower().removesuffix(".")
+        if zone and not ZONE.fullmatch(zone):
+            raise invalid("dns_zone", "must be the name of one zone, such as example.com")
+    if (ttl_ms := _duration_ms("dns_ttl", body.dns_ttl)) is not None:
+        ttl_s, rest_ms = divmod(ttl_ms, 1000)
+        if rest_ms or not TTL_S_MIN <= ttl_s <= TTL_S_MAX:
+            raise invalid("dns_ttl", f"must be {TTL_S_MIN} to {TTL_S_MAX} whole seconds")
+    return DnsSettings(provider, zone, ttl_s)
 
 
 def _floating_address(text: str) -> str:
@@ -319,4 +363,7 @@ def _view(state: ClusterState) -> SettingsView:
         exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
         not settings.volumes.is_read_only,
         ingress_address=settings.ingress.address,
+        dns_provider=settings.ingress.dns.provider or OFF,
+        dns_zone=settings.ingress.dns.zone,
+        dns_ttl=exact_duration(settings.ingress.dns.ttl_s * 1000),
     )

@@ -66,6 +66,10 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
     unused address of the hosts' LAN, which moves to another host when one fails (off removes it).
 
+    DNS: dns_provider=NAME and dns_zone=ZONE make the records of the sites in that zone follow the
+    nodes, using the credentials in the secret dns/credentials. NAME is rfc2136, one of
+    dns-lexicon's providers, or off. dns_ttl=DURATION is the TTL of the records.
+
     Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
     in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
     transfer to SIZE per second (0 means no limit). volume_password_saved=on confirms that you have
@@ -104,6 +108,9 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["ingress_image", shown.ingress_image or "-"],
         ["ingress_trusted_proxies", shown.ingress_trusted_proxies or "-"],
         ["ingress_address", shown.ingress_address or "-"],
+        ["dns_provider", shown.dns_provider],
+        ["dns_zone", shown.dns_zone or "-"],
+        ["dns_ttl", shown.dns_ttl],
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
@@ -135,6 +142,9 @@ _EXAMPLES = (
     "ingress_image=caddy:2",
     "ingress_trusted_proxies=10.0.0.0/24",
     "ingress_address=192.168.1.50",
+    "dns_provider=cloudflare",
+    "dns_zone=example.com",
+    "dns_ttl=60s",
     "volume_repository=s3:https://s3.example.com/bucket",
     "volume_bandwidth=50M",
     "volume_password_saved=on",
@@ -157,7 +167,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
     number = whole_number(value, NUMBER_CHARS_MAX)
     if key == "finished_per_slot" and number is None:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
-    if key.startswith(("finished_", "volume_standby")) and number is not None:
+    if key.startswith(("finished_", "volume_standby", "dns_ttl")) and number is not None:
         return key, number
     if key not in ("preemption", "rebalance", "network", "volume_password_saved", "volume_backups"):
         return key, value

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import sys
-from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -18,7 +15,6 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.units import format_duration
 from cube.sites.adapters.acme.protocol import (
-    LINE_BYTES_MAX,
     Answer,
     Disturbed,
     Done,
@@ -29,6 +25,7 @@ from cube.sites.adapters.acme.protocol import (
     Request,
     Revoked,
 )
+from cube.sites.adapters.child import Child, running
 from cube.sites.core.acme_interface import (
     ORDER_TIMEOUT_S,
     CertificateOrder,
@@ -62,36 +59,18 @@ class AcmeAuthority:
             raise Unavailable(reply.message)
 
     @contextlib.asynccontextmanager
-    async def _process(self, request: Request) -> AsyncIterator[Process]:
+    async def _process(self, request: Request) -> AsyncIterator[Child]:
         """Start a subprocess for the request, and kill it on timeout or when the `with` block exits."""
         try:
-            process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-P",
-                "-m",
-                MODULE,
-                stdin=PIPE,
-                stdout=PIPE,
-                limit=LINE_BYTES_MAX,
-                # Pass this process's module search path to the subprocess, so that imports do not
-                # depend on the working directory.
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                start_new_session=True,
-            )
-        except OSError as error:
-            raise Unavailable(f"cannot run {sys.executable}: {error.strerror}") from error
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                await _send_line(process, msgspec.json.encode(request))
+            async with running(MODULE, "certificate") as process, asyncio.timeout(self._timeout_s):
+                await process.send(msgspec.json.encode(request))
                 yield process
         except TimeoutError:
             waited = format_duration(int(self._timeout_s * 1000))
             raise Unavailable(f"{request.directory} was not ready within {waited}") from None
-        finally:
-            await _terminate(process)
 
 
-async def _handle_messages(process: Process, store: OrderStore) -> Issued:
+async def _handle_messages(process: Child, store: OrderStore) -> Issued:
     while True:
         match await _read_message(process):
             case KeepAccount(key_pem=key_pem):
@@ -108,29 +87,8 @@ async def _handle_messages(process: Process, store: OrderStore) -> Issued:
                 raise AssertionError("an order revokes no certificate")
             case Disturbed(message=message):
                 raise Unavailable(message)
-        await _send_line(process, b"")
+        await process.send(b"")
 
 
-async def _send_line(process: Process, line: bytes) -> None:
-    assert process.stdin is not None
-    process.stdin.write(line + b"\n")
-    try:
-        await process.stdin.drain()
-    except ConnectionError:
-        return  # the process has exited, which `_read_message` will report
-
-
-async def _read_message(process: Process) -> ProcessMessage:
-    assert process.stdout is not None
-    line = await process.stdout.readline()
-    if not line.endswith(b"\n"):
-        code = await process.wait()
-        raise Unavailable(f"the certificate process exited with code {code}")
-    return _DECODER.decode(line)
-
-
-async def _terminate(process: Process) -> None:
-    """Kill the process if it is still running, and wait for it to exit."""
-    if process.returncode is None:
-        process.kill()
-    await asyncio.shield(process.wait())
+async def _read_message(process: Child) -> ProcessMessage:
+    return _DECODER.decode(await process.receive())

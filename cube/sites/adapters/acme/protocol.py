@@ -10,9 +10,6 @@ import msgspec
 
 from cube.sites.core.acme_interface import CertificateOrder, Issued, Revocation
 
-LINE_BYTES_MAX = 1 << 20  # a certificate chain takes a few KiB
-
-
 Request = CertificateOrder | Revocation
 
 

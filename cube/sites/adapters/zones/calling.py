@@ -1,0 +1,68 @@
+"""The process that reads and changes DNS records. Only provider.py starts it.
+
+It reads the settings, the credentials and the changes from one line of JSON. It writes a line with
+the listing of each name, and then an empty line. An empty change only reads the name.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from cube.model.network.dns import RFC2136, DnsError, DnsSettings, parse_options
+from cube.sites.adapters.zones.zone import Zone, ZoneError
+from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
+
+
+def _open(settings: DnsSettings, options: dict[str, str]) -> Zone:
+    # Import only what is needed, because a failover waits for this process to start.
+    if settings.provider == RFC2136:
+        from cube.sites.adapters.zones.rfc2136 import DynamicZone
+
+        return DynamicZone(settings.zone, options)
+    from cube.sites.adapters.zones.hosted import HostedZone
+
+    return HostedZone(settings, options)
+
+
+def _apply(zone: Zone, change: Change) -> Listing:
+    if change.add or change.remove:
+        zone.change(change)
+    after = zone.read(change.name)
+    if set(change.add).difference(after.records) or set(change.remove).intersection(after.records):
+        raise ZoneError(DnsError.NOT_APPLIED)
+    return after
+
+
+def _listings(
+    settings: DnsSettings, credentials: bytes, changes: Sequence[Change]
+) -> Iterator[dict[str, Listing]]:
+    try:
+        zone = _open(settings, parse_options(credentials))
+    except ZoneError as error:
+        yield {change.name: Listing(failure=error.failure) for change in changes}
+        return
+    for change in changes:
+        timed = msgspec.structs.replace(change, ttl_s=change.ttl_s or settings.ttl_s)
+        try:
+            yield {change.name: _apply(zone, timed)}
+        except ZoneError as error:
+            yield {change.name: Listing(failure=error.failure)}
+
+
+def main() -> None:
+    # Stop even if the agent is frozen or killed, because another leader may have taken over.
+    signal.alarm(int(CALL_TIMEOUT_S) + 1)
+    line = sys.stdin.buffer.readline()
+    request = msgspec.json.decode(line, type=tuple[DnsSettings, bytes, list[Change]])
+    agent, sys.stdout = sys.stdout, sys.stderr  # some providers print
+    for listings in _listings(*request):
+        print(msgspec.json.encode(listings).decode(), file=agent, flush=True)
+    print(file=agent, flush=True)
+
+
+if __name__ == "__main__":
+    main()

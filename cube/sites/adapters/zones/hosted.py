@@ -1,0 +1,168 @@
+"""A zone at a hosted provider, reached through one of dns-lexicon's modules.
+
+The modules are used without lexicon's Client, which would guess the zone with the help of the public
+suffix list, and would read options from the environment.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import difflib
+import functools
+import importlib
+import ipaddress
+import pkgutil
+import socket
+from collections.abc import Iterator
+from typing import Any
+
+import requests
+import tldextract
+from lexicon._private import providers
+from lexicon.config import ConfigResolver
+from lexicon.exceptions import AuthenticationError
+from lexicon.interfaces import Provider
+
+from cube.model.network.dns import RFC2136, DnsError, DnsSettings, Record, RecordType
+from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
+from cube.sites.core.dns_interface import Change, Listing
+
+# `auto` runs programs to guess a provider, `ddns` hides errors, and `localzone` edits a file.
+LEFT_OUT = frozenset({"auto", "ddns", "localzone"})
+_HTTP_ERRORS = {401: DnsError.DENIED, 403: DnsError.DENIED, 404: DnsError.NO_ZONE}
+
+
+def provider_names() -> list[str]:
+    return sorted({one.name for one in pkgutil.iter_modules(providers.__path__)} - LEFT_OUT)
+
+
+class HostedZone:
+    def __init__(self, settings: DnsSettings, options: dict[str, str]) -> None:
+        provider, zone = settings.provider, settings.zone
+        if provider not in (names := provider_names()):
+            near = difflib.get_close_matches(provider, [*names, RFC2136], n=1)
+            raise ZoneError(DnsError.UNKNOWN_PROVIDER, f"did you mean {near[0]}?" if near else "")
+        _stay_offline()
+        self._zone = zone
+        self._general: dict[str, Any] = {
+            "provider_name": provider,
+            "domain": zone,
+            "ttl": settings.ttl_s,
+        }
+        self._rows: list[dict[str, Any]] | None = None
+        with _translated(DnsError.NO_LIBRARY):
+            kind = importlib.import_module(f"{providers.__name__}.{provider}").Provider
+        parser = argparse.ArgumentParser()
+        kind.configure_parser(parser)
+        known = vars(parser.parse_args([]))
+        accepted = ", ".join(known)
+        if options.keys() - known.keys():
+            raise ZoneError(DnsError.BAD_SECRET, accepted)
+        self._general[provider] = known | options
+        with _translated(DnsError.BAD_SECRET, accepted):
+            self._provider: Provider = kind(ConfigResolver().with_dict(self._general))
+        with _translated(DnsError.DENIED):
+            self._provider.authenticate()
+
+    def read(self, name: str) -> Listing:
+        rows = self._rows_of(name)
+        ttls = (row.get("ttl") for record, row in rows.items() if record.type is not RecordType.TXT)
+        ttl_s = max((int(ttl) for ttl in map(str, ttls) if ttl.isdecimal()), default=0)
+        return Listing(tuple(sorted(rows)), ttl_s)
+
+    def change(self, change: Change) -> None:
+        name, rows = change.name, self._rows_of(change.name)
+        self._general["ttl"] = change.ttl_s
+        missing = [record for record in change.add if record not in rows]
+        surplus = [record for record in change.remove if record in rows]
+        if not missing and not surplus:
+            return
+        self._rows = None
+        # Nothing can be added next to a CNAME, so it must go first, and come back after a failure.
+        aliases = [record for record in surplus if record.type is RecordType.CNAME]
+        for record in aliases:
+            self._delete(name, record, rows)
+        try:
+            for record in missing:
+                self._create(name, record)
+            # Some modules ignore errors, so make sure that the name keeps an address.
+            if missing and surplus and set(missing).difference(self._rows_of(name)):
+                raise ZoneError(DnsError.NOT_APPLIED)
+        except ZoneError:
+            for record in aliases:
+                self._create(name, record)
+            raise
+        finally:
+            self._rows = None
+        for record in surplus:
+            if record not in aliases:
+                self._delete(name, record, rows)
+
+    def _create(self, name: str, record: Record) -> None:
+        with _translated(DnsError.REJECTED):
+            self._provider.create_record(record.type.value, name, record.value)
+
+    def _delete(self, name: str, record: Record, rows: dict[Record, dict[str, Any]]) -> None:
+        with _translated(DnsError.REJECTED):
+            self._provider.delete_record(None, record.type.value, name, rows[record]["content"])
+
+    def _rows_of(self, name: str) -> dict[Record, dict[str, Any]]:
+        """Return the name's records, each with the provider's own description of it."""
+        found = {}
+        with _translated(DnsError.REJECTED):
+            if self._rows is None:  # one listing serves all names, which spares the rate limit
+                self._rows = self._provider.list_records()
+            for row in self._rows:
+                owner = self._full_name(row["name"])
+                if row["type"] == "NS" and owner != self._zone and f".{name}".endswith(f".{owner}"):
+                    raise ZoneError(DnsError.DELEGATED)
+                if owner == name and row["type"] in RecordType.__members__:
+                    found[_record(RecordType(row["type"]), row["content"])] = row
+        return found
+
+    def _full_name(self, text: str) -> str:
+        name = text.lower().replace("\\052", "*").strip(".").removeprefix("@").strip(".")
+        return name if f".{name}".endswith(f".{self._zone}") else f"{name}.{self._zone}".lstrip(".")
+
+
+def _record(kind: RecordType, content: str) -> Record:
+    if kind is RecordType.TXT:
+        return Record(kind, content.strip('"'))
+    if kind is RecordType.CNAME:
+        return Record(kind, content.lower().removesuffix("."))
+    return Record(kind, str(ipaddress.ip_address(content)))
+
+
+def _stay_offline() -> None:
+    """Make the modules use the bundled public suffix list, and give their requests a timeout."""
+    extractor = tldextract.TLDExtract(cache_dir=None, suffix_list_urls=())
+    tldextract.extract = extractor  # type: ignore[assignment]
+    socket.setdefaulttimeout(REQUEST_TIMEOUT_S)
+    session: Any = requests.Session
+    session.request = functools.partialmethod(session.request, timeout=REQUEST_TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def _translated(otherwise: DnsError, detail: str = "") -> Iterator[None]:
+    """Turn a module's exception into a ZoneError. Many modules raise a plain Exception."""
+    try:
+        yield
+    except ZoneError:
+        raise
+    except ImportError as error:
+        raise ZoneError(DnsError.NO_LIBRARY, error.name or "") from None
+    except requests.HTTPError as error:
+        status = 0 if error.response is None else error.response.status_code
+        kind = _HTTP_ERRORS.get(status, DnsError.REJECTED)
+        raise ZoneError(kind, f"HTTP {status}" if status else "") from None
+    except requests.Timeout:
+        raise ZoneError(DnsError.TIMEOUT) from None
+    except requests.exceptions.SSLError:
+        raise ZoneError(DnsError.UNREACHABLE, "its certificate is not trusted") from None
+    except requests.ConnectionError:
+        raise ZoneError(DnsError.UNREACHABLE) from None
+    except AuthenticationError:
+        raise ZoneError(DnsError.DENIED) from None
+    except Exception:  # noqa: BLE001
+        raise ZoneError(otherwise, detail) from None

@@ -1,0 +1,123 @@
+"""A zone on a name server that accepts dynamic updates (RFC 2136), signed with a TSIG key.
+
+dns-lexicon's own module for this is not used, because it reports success for a rejected update.
+"""
+
+from __future__ import annotations
+
+import socket
+from urllib.parse import urlsplit
+
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.query
+import dns.rcode
+import dns.rdata
+import dns.rdataclass
+import dns.rdatatype
+import dns.tsig
+import dns.update
+from dns.rdtypes.ANY.TXT import TXT
+
+from cube.model.network.dns import DnsError, Record, RecordType
+from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
+from cube.sites.core.dns_interface import Change, Listing
+
+PORT = 53
+OPTIONS = ("server", "key_name", "key_secret", "key_algorithm")
+_ERRORS = {
+    dns.rcode.REFUSED: DnsError.DENIED,
+    dns.rcode.NOTAUTH: DnsError.NO_ZONE,
+    dns.rcode.NOTZONE: DnsError.NO_ZONE,
+}
+_TSIG_ERRORS = {
+    dns.tsig.PeerBadKey: "unknown key_name or key_algorithm",
+    dns.tsig.PeerBadTime: "the clocks differ",
+}
+
+
+class DynamicZone:
+    def __init__(self, zone: str, options: dict[str, str]) -> None:
+        self._zone = zone
+        try:
+            self._key, host, port = _parse(options)
+        except (KeyError, ValueError, NotImplementedError, dns.exception.DNSException):
+            raise ZoneError(DnsError.BAD_SECRET, ", ".join(OPTIONS)) from None
+        try:
+            self._socket = socket.create_connection((host, port), REQUEST_TIMEOUT_S)
+        except (OSError, UnicodeError):
+            raise ZoneError(DnsError.UNREACHABLE) from None
+        self._socket.setblocking(False)
+        self._send(dns.update.UpdateMessage(zone))  # changes nothing, but needs the permission
+
+    def read(self, name: str) -> Listing:
+        records, ttl_s = [], 0
+        for kind in RecordType:
+            reply = self._send(dns.message.make_query(name, kind.value, flags=0))
+            if not reply.flags & dns.flags.AA:
+                raise ZoneError(DnsError.DELEGATED)
+            for found in reply.answer:
+                if found.name == reply.question[0].name and found.rdtype.name == kind:
+                    records += [Record(kind, _value(data)) for data in found]
+                    ttl_s = max(ttl_s, 0 if kind is RecordType.TXT else found.ttl)
+        if not records:
+            return Listing()
+        # Unlike a query, a prerequisite never matches a wildcard (RFC 2136 §1.1.3).
+        probe = dns.update.UpdateMessage(self._zone)
+        probe.present(dns.name.from_text(name))
+        is_inherited = self._send(probe).rcode() == dns.rcode.NXDOMAIN
+        return Listing() if is_inherited else Listing(tuple(sorted(records)), ttl_s)
+
+    def change(self, change: Change) -> None:
+        # The update is atomic. Deletions come first, because nothing can be added next to a CNAME.
+        update, name = dns.update.UpdateMessage(self._zone), dns.name.from_text(change.name)
+        for record in change.remove:
+            update.delete(name, _data(record))
+        for record in change.add:
+            update.add(name, change.ttl_s, _data(record))
+        self._send(update)
+
+    def _send(self, message: dns.message.Message) -> dns.message.Message:
+        message.use_tsig(self._key)
+        try:
+            reply = dns.query.tcp(message, "", REQUEST_TIMEOUT_S, sock=self._socket)
+        except (dns.tsig.PeerError, dns.tsig.BadSignature, dns.tsig.BadTime) as error:
+            why = _TSIG_ERRORS.get(type(error), "wrong key_secret")  # type: ignore[arg-type]
+            raise ZoneError(DnsError.DENIED, why) from None
+        except dns.exception.Timeout:
+            raise ZoneError(DnsError.TIMEOUT) from None
+        except (OSError, EOFError, dns.exception.DNSException):
+            raise ZoneError(DnsError.UNREACHABLE) from None
+        if (code := reply.rcode()) not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+            raise ZoneError(_ERRORS.get(code, DnsError.REJECTED), dns.rcode.to_text(code))
+        if not reply.had_tsig:
+            raise ZoneError(DnsError.REJECTED, "its answer is not signed")
+        return reply
+
+
+def _parse(options: dict[str, str]) -> tuple[dns.tsig.Key, str, int]:
+    """Return the key, and the server's host and port."""
+    server = options["server"]
+    is_bare_ipv6 = server.count(":") > 1 and "[" not in server
+    parts = urlsplit(f"//[{server}]" if is_bare_ipv6 else f"//{server}")
+    algorithm = options.get("key_algorithm", "hmac-sha256")
+    key = dns.tsig.Key(options["key_name"], options["key_secret"], algorithm)
+    dns.tsig.get_context(key)  # type: ignore[no-untyped-call]  # fails for an unknown algorithm
+    if not parts.hostname or options.keys() - set(OPTIONS):
+        raise ValueError
+    return key, parts.hostname, parts.port or PORT
+
+
+def _value(data: dns.rdata.Rdata) -> str:
+    if isinstance(data, TXT):
+        return b"".join(data.strings).decode(errors="replace")
+    return data.to_text().lower().removesuffix(".")
+
+
+def _data(record: Record) -> dns.rdata.Rdata:
+    if record.type is RecordType.TXT:
+        return TXT(dns.rdataclass.IN, dns.rdatatype.TXT, [record.value.encode()])
+    text = f"{record.value}." if record.type is RecordType.CNAME else record.value
+    return dns.rdata.from_text("IN", record.type.value, text)
