@@ -40,7 +40,7 @@ from cube.notify.core.quorum import is_restarting
 from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
-from cube.sites.core.certified_names import names_of
+from cube.sites.core.certified_names import names_of, reported_groups
 
 # jobs whose empty slots are explained; each explanation examines every node
 EXPLAINED_JOBS_MAX = 10
@@ -378,7 +378,7 @@ def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     if not troubled:
         return
     for job_name, job_id in sorted(state.job_names.items()):
-        for group in state.jobs[job_id].spec.groups.values():
+        for group in reported_groups(state, state.jobs[job_id]).values():
             for name in troubled.intersection(names_of(group)):
                 view = site_view(state, name, now_ms)
                 if view.state != "own":

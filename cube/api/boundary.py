@@ -23,6 +23,7 @@ from cube.api.registry_errors import answer_refusal, is_registrys
 from cube.api.security import audit
 from cube.api.security.auth import FORWARDED, CallerKind, identity_of, share_of
 from cube.api.security.browsers import PREFLIGHT, check_browser, cross_origin, token_offered
+from cube.api.security.dashboard_site import check_route, client_address
 from cube.model.errors import CubeError, Unavailable
 from cube.model.security.rotation import ca_id
 from cube.statemachine.handlers.audit import REFUSED
@@ -83,7 +84,11 @@ async def _answer_or_problem(
     api: Api, request: web.Request, handler: Answer
 ) -> tuple[web.StreamResponse, Problem | None]:
     try:
-        page = check_browser(request.headers, api.access.hosts, api.pages.has)
+        state, hosts = api.cluster.state(), api.access.hosts
+        if site := state.settings.ingress.dashboard_site:
+            hosts |= {site}
+            request[audit.REMOTE] = client_address(request, state, api.cluster.node_id())
+        page = check_browser(request.headers, hosts, api.pages.has)
         if page:
             request[PAGE] = page
         if page and request.method == "OPTIONS":
@@ -186,6 +191,7 @@ def make_handler(route: Route) -> Answer:
     async def answer(request: web.Request) -> web.StreamResponse:
         api = request.app[API]
         trust = api.cluster.state().trust
+        check_route(request, route.path)
         try:
             identity = identity_of(
                 api.access,

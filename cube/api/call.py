@@ -474,7 +474,7 @@ class Call:
     @property
     def remote(self) -> str:
         """Return the address of the original client, even if another node forwarded the request."""
-        return self.identity.remote or self.request.remote or ""
+        return self.identity.remote or audit.remote_of(self.request)
 
     def recheck_access(self) -> None:
         """Check the caller's credentials again, and raise Problem if they are no longer valid."""

@@ -29,7 +29,7 @@ from cube.model.resources import NOTHING
 from cube.model.storage.operations import OperationKind
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole
-from cube.sites.core.certificates import secret_of
+from cube.sites.core.certificates import users_secret
 from cube.sites.core.certified_names import certified_names
 
 # maps each metric name to a mapping from label values to sample values
@@ -430,7 +430,7 @@ def _certificate_expiries(state: ClusterState) -> dict[tuple[str, ...], float]:
     """
     return {
         (site,): certificate.until_ms / 1000
-        for site in certified_names(state.jobs)
+        for site in certified_names(state)
         if (certificate := state.certificates.get(site)) is not None
-        and ((secret := secret_of(state, site)) is None or not secret.is_user_provided)
+        and users_secret(state, site) is None
     }

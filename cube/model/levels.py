@@ -73,6 +73,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.time_limit_ms": 5,
     "IngressSettings.address": 5,
     "IngressSettings.dns": 5,
+    "IngressSettings.dashboard_site": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
     "JobVersion.platforms": 5,

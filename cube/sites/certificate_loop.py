@@ -17,6 +17,7 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, OwnSecret
+from cube.model.derived import are_same
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.network.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
 from cube.model.outcome import Rejected
@@ -123,7 +124,7 @@ class CertificateOrderer:
         self._deps = deps
         self._term = term
         self._checked_at_ms: dict[str, int] = {}
-        self._jobs: object = None
+        self._inputs: tuple[object, ...] = ()
         self._names: tuple[str, ...] = ()
         # Cube's own probe challenge. If a host name returns it, the name points to this cluster.
         self._probe = (f"cube-{deps.new_token()}", deps.new_token())
@@ -131,8 +132,8 @@ class CertificateOrderer:
     async def step(self) -> None:
         """Process one certificate order, or sleep until an order may be due."""
         state, now_ms = self._deps.states.state, self._deps.now_ms()
-        if state.jobs is not self._jobs:
-            self._jobs, self._names = state.jobs, certified_names(state.jobs)
+        if not are_same(inputs := (state.jobs, state.settings), self._inputs):
+            self._inputs, self._names = inputs, certified_names(state)
             wanted = set(self._names)
             self._checked_at_ms = {n: at for n, at in self._checked_at_ms.items() if n in wanted}
         decision = machine.decide(state, self._names, now_ms, self._checked_at_ms)

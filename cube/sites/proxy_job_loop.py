@@ -41,7 +41,7 @@ async def keep_ingress(
         state, now_ms = states.state, clock.monotonic_ms()
         if state.jobs is not jobs:
             jobs, has_sites = state.jobs, bool(owners(state.jobs))
-        if has_sites or not leads():
+        if has_sites or state.settings.ingress.dashboard_site or not leads():
             idle_since_ms = now_ms
         if not leads():
             continue

@@ -58,6 +58,7 @@ from cube.statemachine.handlers import (
     repositories,
     rotation,
     runs,
+    sites,
     standby_options,
     standbys,
     stored,
@@ -303,6 +304,8 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
     if known and settings.network.range != known:
         return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
     if refusal := standby_options.setting_refusal(draft.base, settings.volumes.standby_ms):
+        return refusal
+    if refusal := sites.dashboard_refusal(draft, settings.ingress.dashboard_site):
         return refusal
     if settings.certificates != draft.settings.certificates:
         certificates.reset_failures(draft)

@@ -17,6 +17,7 @@ from aiohttp import hdrs, web
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.security.browsers import connect_sources
+from cube.model.network.ingress import DASHBOARD_HEADER
 
 _FOLDER = Path(__file__).parents[1] / "web"
 _TYPES = {
@@ -90,7 +91,9 @@ async def show_file(call: Call) -> web.StreamResponse:
 
 
 def _answer(call: Call, body: bytes, content_type: str, cache_control: str) -> web.Response:
-    others = call.api.pages.others(call.api.cluster.node_id())
+    # The site's visitors are not told the nodes' addresses. Its name leads to another node instead.
+    is_site = DASHBOARD_HEADER in call.request.headers
+    others = () if is_site else call.api.pages.others(call.api.cluster.node_id())
     headers = {
         "Content-Type": content_type,
         "Content-Security-Policy": CONTENT_SECURITY_POLICY.format(connect=connect_sources(others)),

@@ -27,6 +27,7 @@ from cube.model.views.services import AnswerView, EndpointView, ServiceView, Sit
 from cube.network.core.external import ExternalAddress, external_addresses
 from cube.network.core.job_plan import names_of, networks_of
 from cube.sites.core.certificate_status import site_view
+from cube.sites.core.certified_names import reported_groups
 
 NO_NODE = NodeId("")
 
@@ -70,7 +71,7 @@ class _Services:
 
     def views(self, now_ms: int) -> Iterator[ServiceView]:
         job, range_ = self._job, self._state.settings.network.range
-        groups = {**job.spec.groups, **self._dropped_groups()}
+        groups = {**reported_groups(self._state, job), **self._dropped_groups()}
         names = names_of(job, groups)
         for group, spec in groups.items():
             live = self._live.get(group, [])

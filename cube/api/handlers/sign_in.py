@@ -7,8 +7,10 @@ import msgspec
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.forwarding import ask, check_not_forwarded
 from cube.api.security.auth import CallerKind, identify, token_of
-from cube.api.security.sign_in_codes import CODE_LIFETIME_MS
+from cube.api.security.sign_in_codes import CODE_CHARS, CODE_LIFETIME_MS
+from cube.model.ids import NodeId
 from cube.model.security.trust import format_api_token
 from cube.model.views.access import SignedIn, SignInCode
 
@@ -26,14 +28,23 @@ async def make_code(call: Call) -> Reply[SignInCode]:
     if call.identity.kind is CallerKind.NODE or authorization is None:
         raise Problem("refused", "only who has an API token can sign in a browser")
     code = call.api.sign_ins.make(format_api_token(token_of(authorization)), call.api.now_ms())
-    return call.json(SignInCode(code, CODE_LIFETIME_MS / 1000))
+    if site := call.state.settings.ingress.dashboard_site:
+        code = f"{call.api.cluster.node_id()}_{code}"  # the site may lead to any node
+    return call.json(SignInCode(code, CODE_LIFETIME_MS / 1000, site))
 
 
 async def sign_in(call: Call) -> Reply[SignedIn]:
     """Exchange a one-time code for the API token that was used to create the code."""
-    body, _ = await read_json(call, SignInBody)
+    body, data = await read_json(call, SignInBody)
+    issuer = call.state.nodes.get(NodeId(body.code[: -CODE_CHARS - 1]))
+    if issuer is not None and issuer.id != call.api.cluster.node_id():
+        check_not_forwarded(call, "the code is from another node")
+        try:
+            return await ask(call, issuer, "/v1/sign-in", "POST", data=data)
+        except Problem:  # its message would tell a stranger the node's address
+            raise Problem("unavailable", "the node that made this link does not respond") from None
     now_ms = call.api.now_ms()
-    token = call.api.sign_ins.take(body.code, now_ms)
+    token = call.api.sign_ins.take(body.code[-CODE_CHARS:], now_ms)
     if token is None:
         raise Problem(
             "refused", "this link was used already, or is too old", hint="cube ui opens a new one"

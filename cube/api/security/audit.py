@@ -101,6 +101,7 @@ IN_LOG = web.RequestKey("in_log", bool)
 ACTOR = web.RequestKey("actor", str)  # set once the caller has been identified
 # True if the request was forwarded by another node, which is responsible for auditing it
 PASSED_ON = web.RequestKey("passed_on", bool)
+REMOTE = web.RequestKey("remote", str)  # set if the client may be behind the dashboard's site
 ANONYMOUS_ACTOR = "anonymous"
 # HTTP statuses whose error details may quote the request body
 _QUOTING = frozenset({400, 413, 415, 422})
@@ -122,6 +123,10 @@ def path_of(request: web.Request) -> str:
     return "none" if resource is None else resource.canonical
 
 
+def remote_of(request: web.Request) -> str:
+    return request.get(REMOTE) or request.remote or ""
+
+
 def note_of(request: web.Request, here: str) -> AuditNote:
     """Return the audit note for a request to the node `here`.
 
@@ -133,7 +138,7 @@ def note_of(request: web.Request, here: str) -> AuditNote:
     return AuditNote(
         action=action,
         target=_short(_target(request.match_info))[: ID_CHARS if _names_token(request) else None],
-        remote=_short(request.remote or ""),
+        remote=_short(remote_of(request)),
         node_id=here,
         request_id=request_id(),
     )

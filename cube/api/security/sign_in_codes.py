@@ -3,7 +3,7 @@
 `cube ui` uses its token to request a code, and opens a page that exchanges the code for that token.
 The code is passed in the URL's fragment. Browsers never send the fragment, so the code does not
 appear in any log. The code does stay in the browser's history, but it works only once and expires
-after `CODE_LIFETIME_MS`. Codes are kept in this node's memory, so no other node can redeem them.
+after `CODE_LIFETIME_MS`. Codes are kept in this node's memory, so other nodes must forward them.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections import Counter
 import msgspec
 
 CODE_LIFETIME_MS = 300_000  # long enough for the user to answer the browser's certificate warning
+CODE_CHARS = 43  # 32 random bytes in Base64
 CODES_MAX = 256  # maximum number of unredeemed sign-in codes
 
 

@@ -21,6 +21,7 @@ from cube.cli.exits import clean
 from cube.cli.output import note, out
 from cube.client.client import Client
 from cube.client.dashboard_port import DashboardPort
+from cube.client.dashboard_site import node_behind
 from cube.client.registry_port import is_trusted
 from cube.client.transport import Address
 from cube.model.parsing.addresses import is_loopback, join_address
@@ -36,11 +37,15 @@ def ui(settings: Settings, is_printed: bool) -> None:
     """Open the dashboard and sign in.
 
     The dashboard opens in your browser. If there is none, a one-time sign-in URL is printed
-    instead. After `cube login ssh://…`, the dashboard works for as long as this command runs.
+    instead. The cluster's dashboard_site is used if it works from here. Otherwise, after `cube login
+    ssh://…`, the dashboard works for as long as this command runs.
     """
     client = settings.client
     code = _sign_in_code(settings, client)
-    address = client.address  # only the agent that issued the code can redeem it
+    if code.site and _leads_to_cluster(client, code.site):
+        _show(settings, None, code, is_printed=is_printed)
+        return
+    address = client.address  # the agent that issued the code
     if not address.ssh:
         _show(settings, address, code, is_printed=is_printed)
         return
@@ -57,6 +62,15 @@ def ui(settings: Settings, is_printed: bool) -> None:
             port.shutdown()
 
 
+def _leads_to_cluster(client: Client, site: str) -> bool:
+    """Return True if the site works from here. A restored cluster's name may lead to the original."""
+    node_id = node_behind(site)
+    if node_id and any(node.id == node_id and node.status == "ready" for node in client.nodes()):
+        return True
+    note(f"https://{site} does not lead to this cluster with a trusted certificate; using a node")
+    return False
+
+
 class _ErrorNotes:
     """A callback that prints each error once, although the dashboard keeps retrying."""
 
@@ -69,14 +83,16 @@ class _ErrorNotes:
             note(clean(f"cannot reach the cluster: {error}"))
 
 
-def _show(settings: Settings, address: Address, code: SignInCode, *, is_printed: bool) -> None:
-    """Open the dashboard at `address` in a browser, or else print its URL."""
-    page = f"{address}/ui/"
+def _show(
+    settings: Settings, address: Address | None, code: SignInCode, *, is_printed: bool
+) -> None:
+    """Open the dashboard at `address` or at its site in a browser, or else print its URL."""
+    page = f"{address}/ui/" if address else f"https://{code.site}/ui/"
     url = f"{page}#{FRAGMENT}={code.code}" if code.code else page
     if settings.output == "json":
         out(json.dumps({"url": url, "expires_in": code.expires_in if code.code else None}))
         return
-    if address.scheme == "https" and (ca_file := settings.credentials.ca_file):
+    if address and address.scheme == "https" and (ca_file := settings.credentials.ca_file):
         note(
             f"the browser warns of an unknown certificate unless it trusts the cluster's CA, {ca_file}"
         )
@@ -91,7 +107,7 @@ def _show(settings: Settings, address: Address, code: SignInCode, *, is_printed:
     out(url)
     if code.code:
         note(f"it signs in one browser, within {code.expires_in / 60:.0f} minutes")
-    if is_loopback(address.host) and (host := _ssh_server_address()):
+    if address and is_loopback(address.host) and (host := _ssh_server_address()):
         local_address = join_address(address.host, address.port)
         note("only this host reaches it; to open it on your own machine, run there first:")
         note(f"  ssh -L {address.port}:{local_address} {host}")

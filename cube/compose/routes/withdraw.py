@@ -26,6 +26,7 @@ class SiteRights(msgspec.Struct, frozen=True):
     app: str = ""
     grants: App = App()
     level: int = LEVEL
+    dashboard_site: str = ""
 
     def refusals(self, spec: JobSpec) -> dict[str, str]:
         """Map each of the job's sites that it cannot have to the reason."""
@@ -37,6 +38,8 @@ class SiteRights(msgspec.Struct, frozen=True):
         name = NameKind.SITE.of(site)
         if is_wildcard(site) and self.level < WILDCARDS_LEVEL:
             return "wildcards are available once the cluster's upgrade is complete"
+        if site_name(site).host == self.dashboard_site:
+            return "that name is the cluster's dashboard_site"
         if self.app and not self.grants.may_use(name):
             return f"an operator must first run `cube app grant {self.app} {name}`"
         if owner := self.owners.get(site):

@@ -10,6 +10,7 @@ from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
+from cube.model.network.addressing import task_address
 from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_JOB
 
 _PROXY_PORTS = frozenset(port_key(port, Protocol.TCP) for port in (HTTP_PORT, HTTPS_PORT))
@@ -65,3 +66,15 @@ def public_addresses(node: Node) -> tuple[str, ...]:
     with contextlib.suppress(ValueError):
         return (str(ipaddress.ip_address(node.facts.public_host.strip("[]"))),)
     return ()
+
+
+def proxy_addresses(state: ClusterState, node_id: NodeId) -> list[str]:
+    """Return the addresses that the node's proxies have in the network between tasks, sorted."""
+    job, node = state.job_named(INGRESS_JOB), state.nodes.get(node_id)
+    if job is None or node is None or not node.number:
+        return []
+    return sorted(
+        task_address(state.settings.network.range, node.number, task.number)
+        for task in state.tasks_of_job(job.id)
+        if task.node_id == node_id and task.number and not task.released
+    )

@@ -35,6 +35,7 @@ DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
 # higher than the uids of human and systemd accounts, and lower than those of process tasks
 PROXY_UID = 69_999
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
+DASHBOARD_HEADER = "X-Cube-Dashboard"  # marks the requests that the proxy forwards to its agent
 INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 TRUSTED_PROXIES_MAX = 256  # enough for the address ranges of a large CDN
 CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
@@ -50,6 +51,7 @@ class IngressSettings(msgspec.Struct, frozen=True):
     image: str = "caddy:2"
     trusted_proxies: tuple[str, ...] = ()
     address: str = ""
+    dashboard_site: str = ""  # the host name at which the proxies serve the dashboard
     dns: DnsSettings = DnsSettings()
 
     @property

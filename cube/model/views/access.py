@@ -108,6 +108,7 @@ class SignInCode(msgspec.Struct, frozen=True):
 
     code: str
     expires_in: float
+    site: str = ""  # the dashboard's host name, if it has one; the code works there too
 
 
 class SignedIn(msgspec.Struct, frozen=True):

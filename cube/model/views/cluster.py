@@ -162,6 +162,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     dns_provider: str = "off"  # rfc2136, or the name of one of dns-lexicon's providers
     dns_zone: str = ""  # the zone in which the sites' records follow the nodes
     dns_ttl: str = "1m"
+    dashboard_site: str = ""  # the host name of the dashboard; empty if it has none
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import KeptAddress, gateway
+from cube.model.network.entry import proxy_addresses
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.parsing.addresses import is_loopback, split_address
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_version
@@ -101,7 +102,7 @@ class Planner:
     ) -> NodeNetwork | None:
         """Return the node's plan. If nothing relevant has changed, return the same object as before."""
         inputs = (
-            state.settings.network,
+            state.settings,
             state.nodes,
             state.jobs,
             state.tasks,
@@ -153,6 +154,7 @@ class Planner:
             ready_since_ms=me.status_at_ms if me.status is NodeStatus.READY else 0,
             peers=peers_of(state.nodes.values(), me),
             agent_ports=self._agent_ports[1],
+            dashboard_proxies=_dashboard_proxies(state, me),
             down_hosts=_down_hosts(state, me),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
@@ -298,6 +300,13 @@ def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
                 if facts.local:  # hosts behind NAT may also share a private network
                     found.add(AgentPort(facts.local, protocol, port, is_here))
     return tuple(sorted(found))
+
+
+def _dashboard_proxies(state: ClusterState, me: Node) -> tuple[tuple[str, int], ...]:
+    if not state.settings.ingress.dashboard_site:
+        return ()
+    _, port = split_address(me.facts.http_address)
+    return tuple((address, port) for address in proxy_addresses(state, me.id))
 
 
 def _down_hosts(state: ClusterState, me: Node) -> tuple[DownHost, ...]:

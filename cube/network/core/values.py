@@ -208,6 +208,9 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     peers: tuple[Peer, ...] = ()
     down_hosts: tuple[DownHost, ...] = ()
     agent_ports: tuple[AgentPort, ...] = ()
+    # The proxies that serve the dashboard, each with the port of this node's API. The host's
+    # firewall may open that port only to other hosts.
+    dashboard_proxies: tuple[tuple[str, int], ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     published_at_loopback: tuple[PublishedPort, ...] = ()  # only for programs on this host

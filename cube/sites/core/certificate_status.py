@@ -10,7 +10,7 @@ from cube.model.network.certificates import OFF, CertificateStage, SiteCertifica
 from cube.model.units import format_duration
 from cube.model.views.services import SiteView
 from cube.sites.core.certificates import secret_of, users_secret
-from cube.sites.core.certified_names import names_of
+from cube.sites.core.certified_names import names_of, reported_groups
 
 
 def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
@@ -57,7 +57,7 @@ def _date(at_ms: int) -> str:
 def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
     """Explain why certificates for the job's host names are delayed, ordered by group."""
     explanations = []
-    for group, spec in sorted(job.spec.groups.items()):
+    for group, spec in sorted(reported_groups(state, job).items()):
         for name in names_of(spec):
             certificate, view = state.certificates.get(name), site_view(state, name, now_ms)
             if certificate is None or view.state == "own" or not _problem(certificate, now_ms):

@@ -4,23 +4,33 @@ from __future__ import annotations
 
 import ipaddress
 
-import immutables
+from msgspec.structs import replace
 
-from cube.model.cluster import Job
-from cube.model.ids import JobId
+from cube.model.cluster import ClusterState, Job
 from cube.model.job import GroupSpec
+from cube.model.network.ingress import INGRESS_JOB
 
 
-def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
-    """Return the host names of all jobs' sites, sorted and without duplicates."""
+def certified_names(state: ClusterState) -> tuple[str, ...]:
+    """Return the host names of the dashboard and all jobs' sites, sorted and without duplicates."""
     groups = [
         group
-        for job in jobs.values()
+        for job in state.jobs.values()
         if job.listed
         for group in job.spec.groups.values()
         if group.ingress
     ]
-    return tuple(sorted({name for group in groups for name in names_of(group)}))
+    names = {name for group in groups for name in names_of(group)}
+    return tuple(sorted((names | {state.settings.ingress.dashboard_site}) - {""}))
+
+
+def reported_groups(state: ClusterState, job: Job) -> dict[str, GroupSpec]:
+    """Return the job's groups for reports, which count the dashboard as a site of the proxy's job."""
+    groups, site = job.spec.groups, state.settings.ingress.dashboard_site
+    if job.name != INGRESS_JOB or not site:
+        return groups
+    name = min(groups)
+    return groups | {name: replace(groups[name], ingress=(*groups[name].ingress, site))}
 
 
 def names_of(group: GroupSpec) -> tuple[str, ...]:

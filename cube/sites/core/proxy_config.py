@@ -28,6 +28,8 @@ from cube.model.network.ingress import (
     FORWARDED_PORT,
     HTTP_PORT,
     HTTPS_PORT,
+    INGRESS_GROUP,
+    INGRESS_JOB,
     SOCKET,
     SiteName,
     has_valid_punycode,
@@ -37,10 +39,11 @@ from cube.model.network.ingress import (
     uses_image_port,
     wildcard_of,
 )
-from cube.model.parsing.addresses import join_address
+from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.task import Task
 from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
+from cube.sites.core.dashboard_config import agent_hop
 from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
@@ -86,6 +89,7 @@ class Site(msgspec.Struct, frozen=True):
     is_tls: bool = False  # whether the backends expect HTTPS
     middlewares: tuple[Middleware, ...] = ()
     excluded_hosts: tuple[str, ...] = ()  # the names that a wildcard leaves to others
+    agent_cas: tuple[str, ...] | None = None  # for the dashboard, the CAs that verify the agent
 
 
 class Certificate(msgspec.Struct, frozen=True):
@@ -120,7 +124,7 @@ class SitePlanner:
         wanted = self._owners.of(state.jobs)
         ids = {job.id: None for job, _ in wanted.values()}
         tasks = [state.tasks_by_job.get(job_id) for job_id in ids]
-        inputs = (state.jobs, state.nodes, state.settings, state.apps, *tasks)
+        inputs = (state.jobs, state.nodes, state.settings, state.apps, state.trust, *tasks)
         if not are_same(inputs, self._inputs):
             self._inputs = inputs
             found = tuple(_sites(state, state.nodes.get(self._node_id), wanted))
@@ -152,6 +156,10 @@ def _match_order(site: SiteName) -> tuple[bool, str, int, str]:
 def _sites(
     state: ClusterState, node: Node | None, wanted: dict[SiteName, tuple[Job, str]]
 ) -> Iterator[Site]:
+    if node is not None and (host := state.settings.ingress.dashboard_site):
+        # It comes first, because a rollback could bring back a job's site of the same name.
+        agent = (with_host(node.facts.http_address, node.facts.local),)
+        yield Site(host, "", INGRESS_JOB, INGRESS_GROUP, agent, agent_cas=state.trust.trusted_cas)
     jobs = {job.id: job for job, _ in wanted.values()}
     routers = {job.id: JobRouter(state, job) for job in jobs.values()}
     places = {site: site for site in wanted}
@@ -353,6 +361,9 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
         {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]},
         {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]},
     ]
+    if site.agent_cas is not None:
+        hop = agent_hop(site.agent_cas, DIAL_TIMEOUT)
+        routes = [{"handle": [_proxy(site, trusted_proxies, is_pooled=False) | hop]}]
     proxies = {"handler": "subroute", "routes": routes}
     return {"match": [match], "handle": [*steps, proxies], "terminal": True}
 

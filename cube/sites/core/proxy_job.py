@@ -24,6 +24,7 @@ from cube.model.network.ingress import (
 from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
 from cube.model.units import listed
+from cube.sites.core.certified_names import reported_groups
 from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
@@ -42,7 +43,7 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
         return _replacement(job, _standard_spec(state), new_id)
-    if not owners(state.jobs):
+    if not owners(state.jobs) and not state.settings.ingress.dashboard_site:
         is_over = job is not None and is_unmodified(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
     if job is None and _is_unreachable(state):
@@ -96,6 +97,8 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
     if job is None or job.stopped:
         return []
     groups = sorted({group for owner, group in owners(state.jobs).values() if owner.id == job.id})
+    specs = reported_groups(state, job)
+    groups += [name for name in specs if specs[name] is not job.spec.groups[name]]
     if not groups:
         return []
     problems = [(_UNREACHABLE, (), ())] if _is_unreachable(state) else _problems(state)
@@ -105,7 +108,7 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
             group=group,
             slots=(),
             kind=ExplanationKind.WAITING,
-            summary=f"{', '.join(job.spec.groups[group].ingress)}: {summary}",
+            summary=f"{', '.join(specs[group].ingress)}: {summary}",
             reasons=reasons,
             nodes=(),
             suggestions=hints,

@@ -20,6 +20,10 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     new = wanted.keys() - (sites_of(own_job.spec).keys() if own_job is not None else frozenset())
     if not new:
         return None
+    for site in sorted(new):
+        if site.host == draft.settings.ingress.dashboard_site:
+            problem = f"groups.{wanted[site]}.ingress: {site.host} is the cluster's dashboard_site"
+            return Rejected(RejectReason.REFUSED, problem)
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
             continue
@@ -42,6 +46,15 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 f"{shown_job(draft, owner.name)}; only an operator can give {site} to another job",
             )
     return None
+
+
+def dashboard_refusal(draft: Draft, host: str) -> Rejected | None:
+    """Return a rejection if the dashboard would get a host name that a job uses."""
+    is_new = host and host != draft.settings.ingress.dashboard_site
+    if not is_new or (owner := _owner(draft, host)) is None:
+        return None
+    problem = f"dashboard_site: {host} leads to job {owner.name} already; choose another name"
+    return Rejected(RejectReason.REFUSED, problem)
 
 
 def _owner(draft: Draft, host: str) -> Job | None:

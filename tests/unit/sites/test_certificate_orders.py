@@ -175,7 +175,7 @@ def test_list_of_hostnames_needing_certificates_has_no_duplicates_or_paths_or_ip
     world.submit(job("gone", {"g": group(ingress=("gone.example.com",))}))
     world.do(c.DeleteJob("gone"))
     wanted = ("a.example.com", "shop.example.com", "z.example.com")
-    assert certified_names(world.state.jobs) == wanted
+    assert certified_names(world.state) == wanted
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ from cube.model.network.dns import (
     ZONE,
     DnsSettings,
 )
-from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
+from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.standby_rules import INTERVAL_MS_MAX
@@ -89,6 +89,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_image: str | None = None
     ingress_trusted_proxies: str | None = None
     ingress_address: str | None = None
+    dashboard_site: str | None = None
     dns_provider: str | None = None
     dns_zone: str | None = None
     dns_ttl: Duration | None = None
@@ -112,6 +113,10 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     if body.dns_provider is not None or body.dns_zone is not None:
         await call.catch_up()
         await _check_zone(call, _dns(call.state.settings.ingress.dns, body))
+    if body.dashboard_site not in (None, "", OFF) and not call.api.access.tokens:
+        why = "this cluster requires no tokens, so every visitor would control it"
+        hint = "use cube ui, or a cluster that does not run with --insecure"
+        raise Problem("refused", f"cannot serve the dashboard as a site: {why}", hint=hint)
     repository_id = ""
     if body.volume_repository not in (None, "", OFF):
         await call.catch_up()  # the secrets may have just been set through another node
@@ -240,6 +245,8 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
         changed = msgspec.structs.replace(changed, trusted_proxies=_trusted_proxies(proxies))
     if body.ingress_address is not None:
         changed = msgspec.structs.replace(changed, address=_floating_address(body.ingress_address))
+    if body.dashboard_site is not None:
+        changed = msgspec.structs.replace(changed, dashboard_site=_dashboard(body.dashboard_site))
     changed = msgspec.structs.replace(changed, dns=_dns(current.dns, body))
     return None if changed == current else changed
 
@@ -259,6 +266,14 @@ def _dns(current: DnsSettings, body: SettingsBody) -> DnsSettings:
         if rest_ms or not TTL_S_MIN <= ttl_s <= TTL_S_MAX:
             raise invalid("dns_ttl", f"must be {TTL_S_MIN} to {TTL_S_MAX} whole seconds")
     return DnsSettings(provider, zone, ttl_s)
+
+
+def _dashboard(text: str) -> str:
+    host = "" if text == OFF else text.lower()
+    is_name = ZONE.fullmatch(host) and has_valid_punycode(host) and re.search("[a-z]", host)
+    if host and not is_name:
+        raise invalid("dashboard_site", f"must be a host name, such as cube.example.com, or {OFF}")
+    return host
 
 
 def _floating_address(text: str) -> str:
@@ -363,6 +378,7 @@ def _view(state: ClusterState) -> SettingsView:
         exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
         not settings.volumes.is_read_only,
         ingress_address=settings.ingress.address,
+        dashboard_site=settings.ingress.dashboard_site,
         dns_provider=settings.ingress.dns.provider or OFF,
         dns_zone=settings.ingress.dns.zone,
         dns_ttl=exact_duration(settings.ingress.dns.ttl_s * 1000),

@@ -285,8 +285,8 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
     owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
     may_share = is_operator(state.trust, call.actor)
-    grants = state.apps.get(app, App())
-    return SiteRights(owners, may_share, app, grants, state.level).refusals(spec)
+    grants, dashboard = state.apps.get(app, App()), state.settings.ingress.dashboard_site
+    return SiteRights(owners, may_share, app, grants, state.level, dashboard).refusals(spec)
 
 
 def _composed(kind: str, data: bytes, project: str) -> Composed:

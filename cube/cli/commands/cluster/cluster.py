@@ -65,6 +65,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     is the image of the proxy that serves sites. ingress_trusted_proxies=NETWORK,... lists the load
     balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
     unused address of the hosts' LAN, which moves to another host when one fails (off removes it).
+    dashboard_site=NAME serves the dashboard as a site (off removes it).
 
     DNS: dns_provider=NAME and dns_zone=ZONE make the records of the sites in that zone follow the
     nodes, using the credentials in the secret dns/credentials. NAME is rfc2136, one of
@@ -111,6 +112,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["dns_provider", shown.dns_provider],
         ["dns_zone", shown.dns_zone or "-"],
         ["dns_ttl", shown.dns_ttl],
+        ["dashboard_site", shown.dashboard_site or "-"],
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
@@ -145,6 +147,7 @@ _EXAMPLES = (
     "dns_provider=cloudflare",
     "dns_zone=example.com",
     "dns_ttl=60s",
+    "dashboard_site=cube.example.com",
     "volume_repository=s3:https://s3.example.com/bucket",
     "volume_bandwidth=50M",
     "volume_password_saved=on",

@@ -365,6 +365,7 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     iifname {names.tunnel} ip daddr {gate} udp dport {INBOUND_PORT} {accept}
     iifname {{ {all_interfaces} }} meta l4proto . th dport @processes {accept}
     ct status & dnat == dnat meta l4proto . th dport @processes {accept}
+    iifname {names.gateway} ip saddr . tcp dport @dashboard {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} icmp type echo-request {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} goto refuse
     iifname {names.gateway} ip saddr @internal ip daddr != {gate} goto refuse

@@ -78,6 +78,8 @@ def filled(
     yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
     yield NftSet("set", "processes", f"typeof {port}", processes)
+    proxies = [f"{address} . {number}" for address, number in wanted.dashboard_proxies]
+    yield NftSet("set", "dashboard", "type ipv4_addr . inet_service", proxies)
     yield from _port_claims(wanted, tunnel_port)
 
     peers = remote(wanted)

@@ -51,7 +51,8 @@ async def test_sign_in_code_is_rejected_after_expiry_or_token_removal(end: str) 
 
 async def test_sign_in_code_is_empty_when_authentication_is_disabled() -> None:
     async with served() as api:
-        assert await post(api, "/v1/sign-in/codes") == (200, {"code": "", "expires_in": 0})
+        empty = {"code": "", "expires_in": 0, "site": ""}
+        assert await post(api, "/v1/sign-in/codes") == (200, empty)
 
 
 def test_oldest_unused_sign_in_code_is_dropped_when_the_limit_is_reached() -> None:

@@ -1,0 +1,42 @@
+"""Limit the requests that arrive through the dashboard's site, and find their visitors' addresses.
+
+The site is public even where the API's port is not. The proxy marks each request with a header. A
+client gains nothing by sending that header itself, because it only narrows what the client may do.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+
+from aiohttp import web
+
+from cube.api.errors import Problem
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.network.entry import proxy_addresses
+from cube.model.network.ingress import DASHBOARD_HEADER
+
+
+def check_route(request: web.BaseRequest, path: str) -> None:
+    """Raise Problem if the request came through the site, and the route is not one for users."""
+    is_for_users = path == "/" or path.startswith(("/ui", "/v1/"))
+    if DASHBOARD_HEADER in request.headers and (not is_for_users or "/internal/" in path):
+        hint = "use a node's own address"
+        raise Problem("not_found", "the dashboard's site does not have this route", hint=hint)
+
+
+def client_address(request: web.BaseRequest, state: ClusterState, here: NodeId) -> str:
+    """Return the client's address, as this node's proxy and any trusted balancers report it."""
+    address = request.remote or ""
+    if DASHBOARD_HEADER not in request.headers or address not in proxy_addresses(state, here):
+        return address
+    trusted = list(map(ipaddress.ip_network, state.settings.ingress.trusted_proxies))
+    for text in reversed(request.headers.get("X-Forwarded-For", "").split(",")):
+        try:
+            sender = ipaddress.ip_address(text.strip().partition("%")[0])
+        except ValueError:
+            break
+        address = str(sender)
+        if not any(sender in network for network in trusted):
+            break
+    return address
