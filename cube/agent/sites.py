@@ -12,8 +12,10 @@ from cube.ports.cluster import SealSecret
 from cube.sites.adapters.acme.authority import AcmeAuthority
 from cube.sites.adapters.acme.preflight import HttpNameChecker
 from cube.sites.adapters.caddy import CaddyProxy
+from cube.sites.adapters.resolver import resolve
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
+from cube.sites.lookup_loop import LookupLoop
 from cube.sites.proxy_job_loop import keep_ingress
 from cube.sites.site_loop import SiteLoop
 
@@ -61,11 +63,13 @@ class NodeSites:
             status = node.log.status()
             return status.term if status.leads else None
 
+        lookups = LookupLoop(base.feed, lambda: term() is not None, propose, resolve, base.clock)
         return {
             "proxy": self.loop.run(),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),
+            "lookups": node.supervisor.keep_running("lookups", lookups.run),
             "acme": node.supervisor.keep_running(
                 "certificates", lambda: keep_certificates(means, term)
             ),

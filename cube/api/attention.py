@@ -17,6 +17,7 @@ from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
+from cube.model.diagnostics.site_names import site_findings
 from cube.model.diagnostics.volume_backups import (
     BackupStatus,
     repository_warnings,
@@ -75,6 +76,7 @@ def findings(
         *_of_jobs(state, now_ms, slots, explain, bereft),
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
+        *site_findings(state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
     ]
@@ -107,7 +109,12 @@ def findings(
 
 def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding]:
     """Return the findings for people to read, which leave out tasks that are merely starting."""
-    found = [one for one in found if not one.is_expected or one.code is FindingCode.WARNING]
+    found = [
+        # This may be a choice, so it is announced once but shown only as a note.
+        replace(one, is_expected=True) if one.code is FindingCode.SITE_ON_ONE_NODE else one
+        for one in found
+        if not one.is_expected or one.code is FindingCode.WARNING
+    ]
     if lost_quorum is None:
         return list(found)
     absences = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT)

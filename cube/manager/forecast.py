@@ -7,7 +7,7 @@ module is pure.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -17,6 +17,7 @@ from cube.manager.host_loss import HostLoss
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import Forecast, Surroundings, host_paths
+from cube.model.diagnostics.site_names import SiteReach, reaches, site_forecasts
 from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
@@ -55,9 +56,10 @@ def forecast(
     before.settle()
     jobs = sorted((job for job in state.jobs.values() if job.listed), key=lambda job: job.name)
     usual = {job.id: view for job in jobs if (view := _job_before(state, before, job))}
+    sites = reaches(state)
     if only is not None:
         after = before.without(only)
-        host = _host(before, after, state.nodes[only], usual)
+        host = _host(before, after, state.nodes[only], usual, sites)
         return Forecast(
             hosts=() if after.cut else (host,),
             unchecked=(host.node,) if after.cut else (),
@@ -72,7 +74,7 @@ def forecast(
             unchecked.append(node.name)
             work = WORK_MAX + 1
             continue
-        hosts.append(_host(before, after, node, usual))
+        hosts.append(_host(before, after, node, usual, sites))
         failovers |= {(node.id, name) for one in _failovers(before, after) for name in one.names}
         work += len(state.tasks) + len(state.nodes) + JOB_WORK * len(state.jobs)
         work += sum(
@@ -113,7 +115,7 @@ def forecast_job(
         if not (keeps := surroundings.keeps_quorum(node.facts.member)) or node.id in own
     )
     return tuple(
-        _host(before, after, node, {job.id: view})
+        _host(before, after, node, {job.id: view}, {})
         for _, _, node in ranked[:JOB_HOSTS_MAX]
         if not (after := before.without(node.id)).cut
     )
@@ -159,7 +161,11 @@ def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastVie
 
 
 def _host(
-    before: HostLoss, after: HostLoss, node: Node, usual: dict[JobId, JobForecastView]
+    before: HostLoss,
+    after: HostLoss,
+    node: Node,
+    usual: dict[JobId, JobForecastView],
+    sites: Mapping[JobId, Sequence[SiteReach]],
 ) -> HostForecastView:
     keeps_quorum = after.surroundings.keeps_quorum(node.facts.member)
     views = dict(usual)
@@ -175,6 +181,9 @@ def _host(
             shared = shared_hosts(before.state, job, before.now_ms, node.id)
             peers = tuple(one for _, one in shared)
             views[job_id] = msgspec.structs.replace(_job_view(job, groups), peers=peers)
+        if job_id in sites:
+            lost = tuple(site_forecasts(sites[job_id], node, keeps_quorum=keeps_quorum))
+            views[job_id] = msgspec.structs.replace(views[job_id], sites=lost)
     down = {
         f"{view.job}/{one.group}"
         for view in views.values()

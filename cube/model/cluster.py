@@ -33,6 +33,7 @@ from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.ingress import IngressSettings
+from cube.model.network.lookups import Lookup
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
@@ -457,6 +458,8 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Map[str, SiteCertificate] = Map()
     # ACME challenges, keyed by token; some may have expired
     acme_challenges: Map[str, Challenge] = Map()
+    # the sites' host names that lead to the cluster's own addresses
+    lookups: Map[str, Lookup] = Map()
     # the cluster's own image repositories, keyed by name
     repositories: Map[str, Repository] = Map()
     # the addresses that slots keep, keyed by node number and then by task number

@@ -10,6 +10,8 @@ from typing import assert_never
 
 import msgspec
 
+from cube.model.units import plural
+
 DETAIL_CHARS_MAX = 500
 
 
@@ -21,6 +23,7 @@ class FindingCode(enum.StrEnum):
     NODE_SILENT = "node_silent"  # the node
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is the failover's id
+    SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
     ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
     TASKS_DOWN = "tasks_down"  # the job; no other code explains why its tasks do not serve
@@ -36,9 +39,11 @@ class FindingCode(enum.StrEnum):
     STANDBY_BEHIND = "standby_behind"  # the volume
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
+    SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
     CERTIFICATE = "certificate"  # the host name
     WARNING = "warning"  # the Topic, or the `problem` of a finding that it stands in for
     AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version
+    SITE_ON_ONE_NODE = "site_on_one_node"  # as for SITE_DOWN
 
 
 class Topic(enum.StrEnum):
@@ -127,6 +132,11 @@ _TASK_VERBS = {
     FindingCode.TASKS_UNHEALTHY: ("is unhealthy", "are unhealthy"),
     FindingCode.TASKS_WAITING: ("is waiting to start", "are waiting to start"),
 }
+_SITE_TARGETS = {
+    FindingCode.SITE_DOWN: "a node that is down",
+    FindingCode.SITE_AT_RISK: "a node that is out of service",
+    FindingCode.SITE_ON_ONE_NODE: "only one node",
+}
 _STANDBY_TEXTS = {
     FindingCode.FAILOVER_POSSIBLE: ("the node of volume {} is gone", "cube volume failover {}"),
     FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
@@ -200,6 +210,11 @@ def describe(finding: Finding) -> Description:
             if finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name:
                 command = f"cube volume history {subject}"
             return Description(summary, detail, command, "volumes")
+        case FindingCode.SITE_DOWN | FindingCode.SITE_AT_RISK | FindingCode.SITE_ON_ONE_NODE:
+            verb = f"and {plural(number - 1, 'other name')} lead" if number > 1 else "leads"
+            return Description(
+                f"{finding.name} {verb} to {_SITE_TARGETS[finding.code]}", detail, *job
+            )
         case FindingCode.CERTIFICATE:
             summary = f"no new certificate for {subject}"
             return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")

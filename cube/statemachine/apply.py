@@ -142,6 +142,7 @@ _ClusterCommand = (
     | c.RemoveStored
     | c.AdvanceCertificate
     | c.ForgetCertificates
+    | c.RecordLookups
     | c.NotifyCommand
     | c.PushImage
     | c.RemoveImage
@@ -239,6 +240,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return stored.remove(draft, body)
         case c.AdvanceCertificate() | c.ForgetCertificates():
             return certificates.change(draft, body)
+        case c.RecordLookups():
+            return sites.record_lookups(draft, body)
         case c.AddNotifyTarget() | c.RemoveNotifyTarget() | c.RecordFindings() | c.RecordDelivery():
             return notifications.change(draft, body)
         case c.PushImage() | c.RemoveImage():

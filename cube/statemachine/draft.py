@@ -20,6 +20,7 @@ from cube.model.levels import SINCE
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import SERVICE_NUMBER_MAX, KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
+from cube.model.network.lookups import Lookup
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.stored_values import Stored, StoredKind
 from cube.model.storage.volumes import Volume, volume_key, written_by
@@ -78,6 +79,7 @@ class Draft:
         self._stored = MapDraft(state.stored)
         self.certificates: MapDraft[str, SiteCertificate] = MapDraft(state.certificates)
         self.challenges: MapDraft[str, Challenge] = MapDraft(state.acme_challenges)
+        self.lookups: MapDraft[str, Lookup] = MapDraft(state.lookups)
         self.repositories: MapDraft[str, Repository] = MapDraft(state.repositories)
         self.kept_addresses: NestedMapDraft[int, int, KeptAddress] = NestedMapDraft(
             state.kept_addresses
@@ -540,6 +542,7 @@ class Draft:
             stored=self._stored.finish(),
             certificates=self.certificates.finish(),
             acme_challenges=self.challenges.finish(),
+            lookups=self.lookups.finish(),
             repositories=self.repositories.finish(),
             kept_addresses=self.kept_addresses.finish(),
         )

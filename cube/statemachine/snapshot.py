@@ -32,6 +32,7 @@ from cube.model.levels import check_level
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
+from cube.model.network.lookups import Lookup
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
@@ -74,6 +75,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     acme_challenges: list[Challenge] = []
     repositories: list[Repository] = []
     kept_addresses: list[KeptAddress] = []
+    lookups: list[Lookup] = []
     outcomes: list[tuple[CommandId, RememberedOutcome]]
 
 
@@ -136,6 +138,7 @@ def dump_slices(
             chain.from_iterable(of_node.values() for of_node in state.kept_addresses.values()),
             lambda kept: (kept.node_number, kept.number),
         ),
+        "lookups": (state.lookups.values(), lambda lookup: lookup.name),
         "outcomes": (state.outcomes.items(), lambda item: item[1].sequence),
     }
     assert {*heads, *lists} == set(Snapshot.__struct_fields__)
@@ -225,6 +228,7 @@ def load(data: bytes) -> ClusterState:
             (repository.name, repository) for repository in snapshot.repositories
         ),
         kept_addresses=_kept_addresses(snapshot.kept_addresses),
+        lookups=immutables.Map((lookup.name, lookup) for lookup in snapshot.lookups),
         outcomes=immutables.Map(snapshot.outcomes),
         outcome_order=immutables.Map((outcome.sequence, id_) for id_, outcome in snapshot.outcomes),
         outcome_first=first,

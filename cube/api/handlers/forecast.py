@@ -88,7 +88,7 @@ async def show_forecast(call: Call) -> Reply[ForecastView]:
 def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) -> ForecastView:
     hosts = [_own_part(state, host) for host in found.hosts] if is_app else found.hosts
     return ForecastView(
-        survives=not any(_down(host) or _outvoted(host) for host in hosts) and not found.unchecked,
+        survives=all(job.survives for host in hosts for job in host.jobs) and not found.unchecked,
         verdict=_verdict(hosts, found.unchecked),
         hosts=() if is_brief else tuple(hosts),
         unchecked=found.unchecked,
@@ -135,13 +135,33 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str
     if crowded := {host.node: names for host in hosts if (names := _outvoted(host))}:
         outvoted = listed(sorted(set[str]().union(*crowded.values())), NAMES_SHOWN_MAX)
         parts.append(f"the peers of {outvoted} have no majority without {_any_of(crowded)}")
+    if lost := _sites(hosts, is_down=True):
+        parts.append(f"{lost[0]} would be unreachable without {lost[1]}")
     if needed := [host.node for host in hosts if not host.keeps_quorum]:
         parts.append(f"there is no quorum without {_any_of(needed)}")
     if unchecked:
         parts.append(
             f"{len(unchecked)} of {plural(len(hosts) + len(unchecked), 'host')} not checked"
         )
-    return "; ".join(parts) or "every job survives the loss of any one host"
+    parts = parts or ["every job survives the loss of any one host"]
+    if lost := _sites(hosts, is_down=False):
+        parts.append(f"{lost[0]} would fail for some visitors without {lost[1]}")
+    return "; ".join(parts)
+
+
+def _sites(hosts: Sequence[HostForecastView], *, is_down: bool) -> tuple[str, str] | None:
+    """Return the sites that would be down, or partly down, and the hosts that they depend on."""
+    pairs = [
+        (site.name, host.node)
+        for host in hosts
+        for job in host.jobs
+        for site in job.sites
+        if site.is_down == is_down
+    ]
+    if not pairs:
+        return None
+    names = listed(sorted({name for name, _ in pairs}), NAMES_SHOWN_MAX)
+    return names, _any_of(dict.fromkeys(node for _, node in pairs))
 
 
 def _any_of(nodes: Iterable[str]) -> str:

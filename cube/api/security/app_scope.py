@@ -16,6 +16,7 @@ from cube.api.security.auth import Role
 from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
+from cube.model.network.ingress import sites_of
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import OperationKind, data_key
 from cube.model.storage.state import Storage
@@ -94,6 +95,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     keys = {
         data_key(one.node_id, one.name) for of_job in volumes.values() for one in of_job.values()
     }
+    hosts = {site.host for job in jobs.values() for site in sites_of(job.spec)}
     return ClusterState(
         cluster_id=state.cluster_id,
         cluster_name=state.cluster_name,
@@ -125,6 +127,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         storage=_storage_of(state.storage, keys),
         stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
+        lookups=_where(state.lookups, lambda host, _: host in hosts),
         certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
     )
 

@@ -87,6 +87,7 @@ from cube.model.commands.trust import (
     UseJoinToken,
 )
 from cube.model.ids import CommandId
+from cube.model.network.lookups import RecordLookups
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
 from cube.model.security.audit import AuditNote
@@ -143,6 +144,7 @@ __all__ = [
     "RaiseLevel",
     "RecordDelivery",
     "RecordFindings",
+    "RecordLookups",
     "RegisterNode",
     "RemoveGossipKey",
     "RemoveImage",
@@ -250,6 +252,7 @@ Body = (
     | RemoveStored
     | AdvanceCertificate
     | ForgetCertificates
+    | RecordLookups
     | AddNotifyTarget
     | RemoveNotifyTarget
     | RecordFindings

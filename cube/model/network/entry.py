@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import enum
-import ipaddress
 
 from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.ids import NodeId
@@ -12,6 +10,7 @@ from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import task_address
 from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_JOB
+from cube.model.parsing.addresses import canonical_ip
 
 _PROXY_PORTS = frozenset(port_key(port, Protocol.TCP) for port in (HTTP_PORT, HTTPS_PORT))
 
@@ -63,9 +62,8 @@ def public_addresses(node: Node) -> tuple[str, ...]:
     A node has one, which is that of `--public` or else the advertised one. The result is empty if
     that is a host name (`node.facts.public_host`).
     """
-    with contextlib.suppress(ValueError):
-        return (str(ipaddress.ip_address(node.facts.public_host.strip("[]"))),)
-    return ()
+    address = canonical_ip(node.facts.public_host)
+    return (address,) if address else ()
 
 
 def proxy_addresses(state: ClusterState, node_id: NodeId) -> list[str]:

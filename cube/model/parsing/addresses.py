@@ -51,6 +51,11 @@ def is_unspecified(host: str) -> bool:
     return address is not None and address.is_unspecified
 
 
+def canonical_ip(host: str) -> str:
+    """Return an IP address in its canonical form, or "" if the host is not an IP address."""
+    return str(_ip(host) or "")
+
+
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))

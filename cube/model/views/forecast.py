@@ -34,6 +34,15 @@ class SharedHostView(msgspec.Struct, frozen=True, kw_only=True):
     is_majority: bool
 
 
+class SiteForecastView(msgspec.Struct, frozen=True):
+    """A site's host name that keeps leading to the lost host. If it `is_down`, it leads nowhere else."""
+
+    name: str
+    is_down: bool
+    reason: str
+    fix: str = ""
+
+
 class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The fate of a job after the loss of a host. `outcome` is the worst outcome of its groups."""
 
@@ -41,10 +50,16 @@ class JobForecastView(msgspec.Struct, frozen=True, kw_only=True):
     outcome: str
     groups: tuple[GroupForecastView, ...]
     peers: tuple[SharedHostView, ...] = ()
+    sites: tuple[SiteForecastView, ...] = ()
 
     @property
     def loses_majority(self) -> bool:
         return any(one.is_majority for one in self.peers)
+
+    @property
+    def survives(self) -> bool:
+        loses_site = any(one.is_down for one in self.sites)
+        return not (self.outcome == STAYS_DOWN or self.loses_majority or loses_site)
 
 
 class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,8 +77,8 @@ class HostForecastView(msgspec.Struct, frozen=True, kw_only=True):
 class ForecastView(msgspec.Struct, frozen=True, kw_only=True):
     """The effects of losing any one host. `verdict` sums them up in one line.
 
-    `survives` is true if every host was checked, and no job would stay down or lose a majority of its
-    peers. `unchecked` names the hosts that would have taken too long to check.
+    `survives` is true if every host was checked, and no job would stay down, or lose a site or a
+    majority of its peers. `unchecked` names the hosts that would have taken too long to check.
     """
 
     survives: bool

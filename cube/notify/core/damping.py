@@ -24,6 +24,7 @@ DELAYS_MS = {
     FindingCode.NODE_SILENT: 20_000,
     FindingCode.FAILOVER_POSSIBLE: 0,
     FindingCode.FAILED_OVER: 0,
+    FindingCode.SITE_DOWN: 0,  # in the message about the node
     FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,
     FindingCode.TASKS_DOWN: 40_000,
@@ -40,6 +41,8 @@ DELAYS_MS = {
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
+    FindingCode.SITE_AT_RISK: 60_000,
+    FindingCode.SITE_ON_ONE_NODE: 600_000,
     FindingCode.WARNING: 60_000,
 }
 # An outage must be announced within a minute. Health checks and the probes of the network have
@@ -59,6 +62,7 @@ URGENT_CODES = (
     FindingCode.ENGINE_DOWN,
     FindingCode.FAILOVER_POSSIBLE,
     FindingCode.FAILED_OVER,
+    FindingCode.SITE_DOWN,
 )
 # The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
 # deployer could silence every other message by submitting jobs that fail.

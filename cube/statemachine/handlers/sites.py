@@ -1,11 +1,12 @@
-"""Check that each site (a host name with an optional path) routes to only one job."""
+"""Check that each site routes to only one job, and record where the names of sites lead."""
 
 from __future__ import annotations
 
 from cube.model.cluster import Job
 from cube.model.job import JobSpec
 from cube.model.network.ingress import SiteName, sites_of, wildcard_of
-from cube.model.outcome import Rejected, RejectReason
+from cube.model.network.lookups import LOOKUPS_MAX, RecordLookups
+from cube.model.outcome import Done, Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
 from cube.statemachine.draft import Draft
@@ -76,3 +77,12 @@ def _held_sites(job: Job) -> set[SiteName]:
     """Return the job's sites, including those that an automatic rollback would bring back."""
     stable = job.entry_of(last_stable(job))
     return {*sites_of(job.spec), *(() if stable is None else sites_of(stable.spec))}
+
+
+def record_lookups(draft: Draft, body: RecordLookups) -> Done:
+    for lookup in body.lookups:
+        if not lookup.destinations:
+            draft.lookups.discard(lookup.name)
+        elif lookup.name in draft.lookups or len(draft.lookups) < LOOKUPS_MAX:
+            draft.lookups[lookup.name] = lookup
+    return Done()

@@ -18,6 +18,7 @@ from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, Restart
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.network.lookups import Destination, Lookup
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -117,6 +118,13 @@ def failed_certificate() -> Cluster:
     return world
 
 
+def pointed_at_n2(then: Callable[[Cluster], object] = repr) -> Cluster:
+    world = healthy(ingress=("a.org",))
+    world.do(c.RecordLookups((Lookup("a.org", (Destination("192.0.2.2", world.node("n2")),)),)))
+    then(world)
+    return world
+
+
 def with_standby(then: Callable[[Machine], object]) -> Machine:
     world = shop()
     copy_to_n1(world)
@@ -144,6 +152,15 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node of volume data is gone",
     ),
     CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
+    CODE.SITE_DOWN: (
+        lambda: pointed_at_n2(lambda world: world.down("n2")), "web",
+        "a.org leads to a node that is down: visitors who are sent to n2 (192.0.2.2) get no answer",
+    ),
+    CODE.SITE_AT_RISK: (
+        lambda: pointed_at_n2(lambda world: world.do(c.SetDrain(world.node("n2"), 60_000))), "web",
+        "a.org leads to a node that is out of service: n2 (192.0.2.2) is drained",
+    ),
+    CODE.SITE_ON_ONE_NODE: (pointed_at_n2, "web", "a.org leads to only one node"),
     CODE.ENGINE_DOWN: (with_driver, "web", "n2 cannot run tasks: it broke; this affects web"),
     CODE.DISK_FULL: (lambda: with_driver(disk="short"), "web", "the disk of n2 is nearly full"),
     CODE.TASKS_DOWN: (
@@ -184,28 +201,31 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
 }  # fmt: skip
 
 
-async def lines(api: Served, words: str) -> list[str]:
+async def lines(api: Served, words: str, mark: str = "! ") -> list[str]:
     done = await cube(api, words)
     assert done.code == 0, done.err
-    return [line[2:] for line in done.out.splitlines() if line.startswith("! ")]
+    return [line.removeprefix(mark) for line in done.out.splitlines() if line.startswith(mark)]
 
 
 @pytest.mark.parametrize("code", FindingCode)
 async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> None:
     make, job_name, text = CASES[code]
+    mark = "note: " if code is CODE.SITE_ON_ONE_NODE else "! "
     async with served(make(), cluster_type=Explaining) as api:
         api.cluster.leader = None if code is CODE.NO_QUORUM else "n1"
         api.cluster.warning_messages = (text,) if code is CODE.WARNING else ()
         for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:
-            assert any(line.startswith(text) for line in await lines(api, words)), words
+            assert any(line.startswith(text) for line in await lines(api, words, mark)), words
         listed: Any = await api.get("/v1/attention")
-        assert len(await lines(api, "status")) == len(listed["items"])
+        assert len(await lines(api, "status", mark)) == len(listed["items"])
         [item] = [item for item in listed["items"] if item["code"] == code]
         for words in ("status", f"status {job_name}"):
             shown = json.loads((await cube(api, f"{words} -o json")).out)
             assert item in shown["attention"]["items"]
         metric = sample_key("cube_problems", code=code.value, subject=item["subject"])
-        assert (metric in await scrape(api)) == (code is not CODE.NO_QUORUM)
+        assert (metric in await scrape(api)) == (
+            code not in (CODE.NO_QUORUM, CODE.SITE_ON_ONE_NODE)
+        )
 
 
 async def test_healthy_cluster_that_is_starting_a_job_has_no_problems() -> None:

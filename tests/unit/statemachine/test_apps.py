@@ -87,7 +87,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage"""
+    AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:

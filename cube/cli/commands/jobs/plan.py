@@ -34,7 +34,7 @@ from cube.model.views.dry_runs import (
     MoveView,
     NodePlanView,
 )
-from cube.model.views.forecast import STAYS_DOWN, HostForecastView
+from cube.model.views.forecast import HostForecastView
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ExplanationView
 
@@ -174,7 +174,8 @@ def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int
     if settings.output != "json":
         if has_quorum:
             _print_node_plan(settings, found)
-        if host is not None and (found.jobs or not has_quorum or _stays_down(host)):
+        has_sites = host is not None and any(job.sites for job in host.jobs)
+        if host is not None and (found.jobs or has_sites or not has_quorum or _stays_down(host)):
             if has_quorum:
                 out()
             print_host(Style(settings), host)
@@ -185,7 +186,7 @@ def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int
 
 
 def _stays_down(host: HostForecastView) -> bool:
-    return any(job.outcome == STAYS_DOWN or job.loses_majority for job in host.jobs)
+    return not all(job.survives for job in host.jobs)
 
 
 def _print_node_plan(settings: Settings, found: NodePlanView) -> None:

@@ -56,6 +56,16 @@ def print_host(style: Style, host: HostForecastView) -> None:
             label = style.paint("peers     ", "red" if shared.is_majority else "yellow")
             out(f"  {label}  {clean(f'{one.job}: {shared.reason}')}")
             out(f"{'':14}fix: {clean(shared.fix)}")
+    sites = {site.name: site for one in host.jobs for site in one.sites}
+    for site in sites.values():
+        label = (
+            style.paint("site down ", "red")
+            if site.is_down
+            else style.paint("site      ", "yellow")
+        )
+        out(f"  {label}  {clean(f'{site.name}: {site.reason}')}")
+    for fix in dict.fromkeys(site.fix for site in sites.values() if site.fix):
+        out(f"{'':14}fix: {clean(fix)}")
     groups = [(job.job, group) for job in host.jobs for group in job.groups]
     for outcome in (STAYS_DOWN, COMES_BACK, STAYS_UP):
         for job, group in groups:

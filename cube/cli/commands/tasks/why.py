@@ -46,7 +46,9 @@ def why(settings: Settings, name: str | None) -> None:
     found = client.job(job)
     advice = advice_translator(found)
     problems = client.attention(job)
-    is_amiss = any(one.code != FindingCode.ROLLOUT_FAILED for one in problems.items)
+    is_amiss = any(
+        not one.expected and one.code != FindingCode.ROLLOUT_FAILED for one in problems.items
+    )
     has_no_problems = not is_amiss and all(item.kind in _REMARKS for item in explanations)
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))

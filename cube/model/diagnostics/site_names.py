@@ -1,0 +1,183 @@
+"""Judge where the names of sites lead, for the list of problems and for the forecast."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from cube.model.cluster import ClusterState, Node, in_mesh, port_key
+from cube.model.findings import Finding, FindingCode
+from cube.model.ids import JobId, NodeId
+from cube.model.job import Protocol
+from cube.model.network.entry import Obstacle, obstacles
+from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
+from cube.model.network.lookups import Lookup
+from cube.model.units import listed
+from cube.model.views.forecast import SiteForecastView
+
+ADDRESSES_NAMED_MAX = 3
+_FOLLOW = "set dns_provider or ingress_address, or use a load balancer"
+_REASONS = {
+    Obstacle.DRAINED: "is drained",
+    Obstacle.PORT_TAKEN: f"has another program on port {HTTPS_PORT}",
+    Obstacle.NO_PROXY: "has no healthy proxy",
+}
+
+
+class Arrival(NamedTuple):
+    """An address to which visitors are sent. `node` is None if no node has it any more."""
+
+    address: str
+    node: Node | None
+    obstacle: Obstacle | None
+
+    def __str__(self) -> str:
+        if self.node is None:
+            return f"{self.address} (no longer a node's address)"
+        return f"{self.node.name} ({self.address})"
+
+
+class SiteReach(NamedTuple):
+    """The places that a site's host name leads to.
+
+    `is_floating` means that they include the floating address, which is not among the `arrivals`.
+    """
+
+    host: str
+    arrivals: tuple[Arrival, ...]
+    has_others: bool
+    is_floating: bool
+
+    @property
+    def is_on_one_node(self) -> bool:
+        nodes = {one.node.id for one in self.arrivals if one.node}
+        return len(nodes) == 1 and not (self.has_others or self.is_floating)
+
+
+def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
+    """Return the host names that lead to the cluster's own addresses, for each job that runs."""
+    if not state.lookups:
+        return {}
+    blocked = _blocked(state)
+    by_host = {host: _reach(state, one, blocked) for host, one in state.lookups.items()}
+    found = {}
+    for job in state.jobs.values():
+        hosts = {site.host for site in sites_of(job.spec)}
+        if job.name == INGRESS_JOB:
+            hosts.add(state.settings.ingress.dashboard_site)
+        known = [by_host[host] for host in sorted(hosts) if host in by_host]
+        if known and job.listed and not job.stopped:
+            found[job.id] = known
+    return found
+
+
+def _blocked(state: ClusterState) -> dict[NodeId, Obstacle]:
+    """Return those of the nodes' obstacles that matter to visitors of an HTTPS site."""
+    found = obstacles(state)
+
+    def matters(node: Node, obstacle: Obstacle) -> bool:
+        if obstacle is Obstacle.PORT_TAKEN:
+            return port_key(HTTPS_PORT, Protocol.TCP) in node.facts.mesh.ports_taken
+        if obstacle is Obstacle.NO_PROXY:
+            # The network between tasks leads to another proxy. If no node has one, the name is not
+            # at fault.
+            return not in_mesh(state.settings, node) and len(found) < len(state.nodes)
+        return obstacle is not Obstacle.SUSPECT
+
+    return {id_: one for id_, one in found.items() if matters(state.nodes[id_], one)}
+
+
+def _reach(state: ClusterState, lookup: Lookup, blocked: Mapping[NodeId, Obstacle]) -> SiteReach:
+    settings, arrivals = state.settings.ingress, []
+    has_others, is_floating = lookup.has_others, False
+    for one in lookup.destinations:
+        if node := state.nodes.get(one.node_id):
+            arrivals.append(Arrival(one.address, node, blocked.get(node.id)))
+        elif one.address == settings.address:
+            is_floating = True
+        elif f"{one.address}/{128 if ':' in one.address else 32}" in settings.trusted_proxies:
+            has_others = True  # a load balancer has taken the address over
+        else:
+            arrivals.append(Arrival(one.address, None, Obstacle.DOWN))
+    return SiteReach(lookup.name, tuple(arrivals), has_others, is_floating)
+
+
+def site_findings(state: ClusterState) -> Iterator[Finding]:
+    """Yield each job's gravest problem with the names of its sites.
+
+    The lesser kinds follow as expected findings. Nobody sees those, but they keep a problem that
+    was announced from counting as resolved when it gets worse.
+    """
+    for job_id, sites in reaches(state).items():
+        job, is_found = state.jobs[job_id].name, False
+        for code, select, explain in _RULES:
+            if is_found:
+                yield Finding(code, job, is_expected=True)
+            elif affected := {site.host: bad for site in sites if (bad := select(state, site))}:
+                arrivals = {one.address: one for bad in affected.values() for one in bad}
+                detail = explain([arrivals[address] for address in sorted(arrivals)])
+                yield Finding(code, job, min(affected), len(affected), detail)
+                is_found = True
+
+
+def _dead(state: ClusterState, site: SiteReach) -> list[Arrival]:
+    return [one for one in site.arrivals if one.obstacle is Obstacle.DOWN]
+
+
+def _unfit(state: ClusterState, site: SiteReach) -> list[Arrival]:
+    return [one for one in site.arrivals if one.obstacle and len(state.nodes) > 1]
+
+
+def _lone(state: ClusterState, site: SiteReach) -> list[Arrival]:
+    return list(site.arrivals[:1]) if site.is_on_one_node and len(state.nodes) > 1 else []
+
+
+def _explain_dead(arrivals: Sequence[Arrival]) -> str:
+    return (
+        f"visitors who are sent to {_named(arrivals)} get no answer; change the DNS records, or "
+        "set dns_provider to have Cube change them"
+    )
+
+
+def _explain_unfit(arrivals: Sequence[Arrival]) -> str:
+    reasons = [f"{one} {_REASONS[one.obstacle]}" for one in arrivals if one.obstacle]
+    return f"{listed(reasons, ADDRESSES_NAMED_MAX)}; point the DNS records to other nodes"
+
+
+def _explain_lone(arrivals: Sequence[Arrival]) -> str:
+    return f"visitors depend on {_named(arrivals)}; {_FOLLOW}"
+
+
+def _named(arrivals: Sequence[Arrival]) -> str:
+    return listed([str(one) for one in arrivals], ADDRESSES_NAMED_MAX)
+
+
+_Select = Callable[[ClusterState, SiteReach], list[Arrival]]
+_RULES: tuple[tuple[FindingCode, _Select, Callable[[Sequence[Arrival]], str]], ...] = (
+    (FindingCode.SITE_DOWN, _dead, _explain_dead),
+    (FindingCode.SITE_AT_RISK, _unfit, _explain_unfit),
+    (FindingCode.SITE_ON_ONE_NODE, _lone, _explain_lone),
+)
+
+
+def site_forecasts(
+    sites: Sequence[SiteReach], lost: Node, *, keeps_quorum: bool
+) -> Iterator[SiteForecastView]:
+    """Yield the sites whose visitors would still be sent to the lost node, or have nowhere to go."""
+    for site in sites:
+        # A drained node still passes its visitors on.
+        is_left = site.has_others or (site.is_floating and keeps_quorum)
+        is_left = is_left or any(
+            one.node and one.node.id != lost.id and one.obstacle in (None, Obstacle.DRAINED)
+            for one in site.arrivals
+        )
+        if any(one.node and one.node.id == lost.id for one in site.arrivals):
+            reason = (
+                f"some visitors are still sent to {lost.name}"
+                if is_left
+                else f"the name leads to no working node but {lost.name}"
+            )
+            yield SiteForecastView(site.host, not is_left, reason, _FOLLOW)
+        elif site.is_floating and not keeps_quorum:
+            reason = "no node holds the floating address without a quorum"
+            yield SiteForecastView(site.host, not is_left, reason)
