@@ -56,6 +56,7 @@ class NodeSites:
             now_ms=node.leader_clock.now_ms,
             clock=base.clock,
             new_token=entropy.new_id,
+            dns=base.dns,
         )
 
         def term() -> int | None:

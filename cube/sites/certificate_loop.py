@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -16,10 +16,18 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, OwnSecret
+from cube.model.commands import (
+    AdvanceCertificate,
+    Body,
+    ForgetCertificates,
+    NoteTxtRecords,
+    OwnSecret,
+)
 from cube.model.derived import are_same
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.network.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
+from cube.model.network.dns import Record, RecordType
+from cube.model.network.ingress import is_wildcard
 from cube.model.outcome import Rejected
 from cube.model.storage.stored_values import CERT, StoredKind, StoredRef
 from cube.ports.clock import Clock
@@ -31,8 +39,11 @@ from cube.sites.core.acme_interface import (
     NameCheckResult,
     OrderRefused,
     Revocation,
+    challenge_name,
 )
 from cube.sites.core.certified_names import certified_names
+from cube.sites.core.dns_challenges import listing_problem, prefers_dns, wildcard_problem
+from cube.sites.core.dns_interface import Change, DnsProvider, Listing
 
 TICK_S = 0.5  # interval for checking that this node is still the leader
 # pause between checks for certificates to order, because jobs may change constantly
@@ -85,6 +96,7 @@ class CertificateDependencies(NamedTuple):
     now_ms: Callable[[], int]
     clock: Clock
     new_token: Callable[[], str]
+    dns: DnsProvider
 
 
 async def keep_certificates(deps: CertificateDependencies, term: Callable[[], int | None]) -> None:
@@ -124,7 +136,9 @@ class CertificateOrderer:
         self._deps = deps
         self._term = term
         self._checked_at_ms: dict[str, int] = {}
+        self._cleaned_at_ms: dict[str, int] = {}
         self._inputs: tuple[object, ...] = ()
+        self._dns_inputs: tuple[object, ...] = ()
         self._names: tuple[str, ...] = ()
         # Cube's own probe challenge. If a host name returns it, the name points to this cluster.
         self._probe = (f"cube-{deps.new_token()}", deps.new_token())
@@ -136,7 +150,13 @@ class CertificateOrderer:
             self._inputs, self._names = inputs, certified_names(state)
             wanted = set(self._names)
             self._checked_at_ms = {n: at for n, at in self._checked_at_ms.items() if n in wanted}
-        decision = machine.decide(state, self._names, now_ms, self._checked_at_ms)
+        if (
+            dns_inputs := (state.settings.ingress.dns, machine.dns_secret(state))
+        ) != self._dns_inputs:
+            self._dns_inputs, self._checked_at_ms = dns_inputs, {}  # the change may be the remedy
+        decision = machine.decide(
+            state, self._names, now_ms, self._checked_at_ms, self._cleaned_at_ms
+        )
         try:
             match decision:
                 case machine.SleepUntil(at_ms=at_ms):
@@ -145,8 +165,9 @@ class CertificateOrderer:
                     await self._commit(ForgetCertificates(self._term, names))
                 case machine.OrderNext(name=name, goes_on=goes_on):
                     self._checked_at_ms[name] = now_ms
-                    if goes_on or await self._may_order(name):
-                        await self._order(name)
+                    await (self._order(name) if goes_on else self._start(name))
+                case machine.CleanUp(name=name):
+                    await self._clean_up(name)
         except Unavailable as error:
             _log.info("certificate_waits cause=%s", error)
 
@@ -195,30 +216,46 @@ class CertificateOrderer:
 
     # Ordering a certificate for one name
 
-    async def _may_order(self, name: str) -> bool:
-        """Return True if a certificate may be ordered for the host name now.
-
-        Otherwise, record the reason in the cluster state.
-        """
+    async def _start(self, name: str) -> None:
+        """Order a certificate if the name can be validated now, or else record the reason."""
         now_ms, state = self._deps.now_ms(), self._deps.states.state
         before = self._known(name)
         certificate = machine.waiting(
             before, name, "" if before is None else before.message, now_ms
         )
+        if is_wildcard(name):
+            if why := wildcard_problem(state.settings.ingress.dns, name) or await self._no_dns(
+                name
+            ):
+                await self._wait(name, why)
+            else:
+                await self._order(name, by_dns=True)
+            return
         known = state.acme_challenges.get(self._probe[0])
         if certificate != before or known is None or known.until_ms - now_ms < PROBE_LEFT_MS:
             await self.advance(certificate, challenges=(self._probe,))
         reached = await self._until_answered(name, *self._probe, limit_s=PROBE_TIMEOUT_S)
-        now_ms = self._deps.now_ms()
-        if machine.may_order(
-            certificate, now_ms, leads_here=reached.leads_here, is_answered=reached.is_answered
-        ):
-            return True
-        after = machine.waiting(certificate, name, reached.message, now_ms)
-        if after != certificate:
-            _log.info("certificate_waits name=%s cause=%s", name, reached.message)
+        may_use_http = machine.may_order(
+            certificate,
+            self._deps.now_ms(),
+            leads_here=reached.leads_here,
+            is_answered=reached.is_answered,
+        )
+        why = reached.message
+        if state.settings.ingress.dns.covers(name) and prefers_dns(certificate, reached):
+            if not (why := await self._no_dns(name)):
+                await self._order(name, by_dns=True)
+                return
+            may_use_http = may_use_http and not reached.is_private
+            why = "; ".join(filter(None, (reached.message, why)))
+        await (self._order(name) if may_use_http else self._wait(name, why))
+
+    async def _wait(self, name: str, why: str) -> None:
+        before = self._known(name)
+        after = machine.waiting(before, name, why, self._deps.now_ms())
+        if after != before:
+            _log.info("certificate_waits name=%s cause=%s", name, why)
             await self.advance(after)
-        return False
 
     async def _until_answered(
         self, name: str, token: str, answer: str, *, limit_s: float
@@ -236,13 +273,20 @@ class CertificateOrderer:
                 return reached
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _order(self, name: str) -> None:
+    async def _order(self, name: str, *, by_dns: bool = False) -> None:
+        """Start an order, or resume it with the method of validation that it began with."""
         deps, settings = self._deps, self._deps.states.state.settings.certificates
         before = self._known(name)
-        certificate = machine.ordering(before, name, deps.now_ms())
+        certificate = machine.ordering(before, name, deps.now_ms(), by_dns=by_dns)
         if certificate != before:
             await self.advance(certificate)
         order = self._build_order(name, settings)
+        if certificate.by_dns:
+            order = msgspec.structs.replace(
+                order,
+                dns_zone=deps.states.state.settings.ingress.dns.zone or name,
+                is_overdue=deps.now_ms() - certificate.since_ms >= machine.RECORD_WAIT_MS,
+            )
         _log.info("certificate_ordering name=%s goes_on=%s", name, bool(order.order_url))
         secrets, stolen = {}, self._stolen(f"{CERT}{name}")
         try:
@@ -306,12 +350,51 @@ class CertificateOrderer:
 
         Raise Unavailable if a wrong response is returned. Getting no response is not an error.
         """
+        if certificate.by_dns:
+            await self._create_record(certificate.name, answer)
+            return
         await self.advance(certificate, challenges=((token, answer),))
         reached = await self._until_answered(
             certificate.name, token, answer, limit_s=CHALLENGE_TIMEOUT_S
         )
         if reached.is_answered and not reached.leads_here:
             raise _PointsElsewhereError(reached.message)
+
+    # The TXT records of challenges
+
+    async def _change_records(
+        self, name: str, add: Sequence[str] = (), remove: Sequence[str] = ()
+    ) -> Listing:
+        added, removed = (
+            tuple(Record(RecordType.TXT, one) for one in some) for some in (add, remove)
+        )
+        change = Change(challenge_name(name), added, removed)
+        settings = self._deps.states.state.settings.ingress.dns
+        return (await self._deps.dns.change(settings, [change]))[change.name]
+
+    async def _no_dns(self, name: str) -> str:
+        """Return the reason why the name cannot be validated through DNS now, or ""."""
+        settings, place = self._deps.states.state.settings.ingress.dns, challenge_name(name)
+        return listing_problem(name, (await self._deps.dns.read(settings, [place]))[place])
+
+    async def _create_record(self, name: str, value: str) -> None:
+        known = self._known(name)
+        others = [one for one in (known.txt_values if known else ()) if one != value]
+        # This commit also proves that no other leader has taken over.
+        await self._commit(NoteTxtRecords(self._term, name, (*others, value)))
+        if why := listing_problem(name, await self._change_records(name, add=[value])):
+            raise OrderRefused(why)
+
+    async def _clean_up(self, name: str) -> None:
+        """Delete the name's TXT records. Those of a zone that is no longer Cube's are forgotten."""
+        state = self._deps.states.state
+        self._cleaned_at_ms[name] = self._deps.now_ms()
+        listing = await self._change_records(name, remove=state.certificates[name].txt_values)
+        if listing.failure:
+            _log.warning("txt_record_left name=%s cause=%s", challenge_name(name), listing.failure)
+        if not listing.failure or not state.settings.ingress.dns.covers(name):
+            await self._commit(NoteTxtRecords(self._term, name, ()))
+            del self._cleaned_at_ms[name]
 
 
 class _ClusterOrderStore:

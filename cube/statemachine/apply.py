@@ -141,6 +141,7 @@ _ClusterCommand = (
     | c.StoreVersion
     | c.RemoveStored
     | c.AdvanceCertificate
+    | c.NoteTxtRecords
     | c.ForgetCertificates
     | c.RecordLookups
     | c.NotifyCommand
@@ -238,7 +239,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return stored.store(draft, body)
         case c.RemoveStored():
             return stored.remove(draft, body)
-        case c.AdvanceCertificate() | c.ForgetCertificates():
+        case c.AdvanceCertificate() | c.NoteTxtRecords() | c.ForgetCertificates():
             return certificates.change(draft, body)
         case c.RecordLookups():
             return sites.record_lookups(draft, body)
@@ -310,7 +311,8 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
         return refusal
     if refusal := sites.dashboard_refusal(draft, settings.ingress.dashboard_site):
         return refusal
-    if settings.certificates != draft.settings.certificates:
+    has_new_dns = settings.ingress.dns != draft.settings.ingress.dns
+    if has_new_dns or settings.certificates != draft.settings.certificates:
         certificates.reset_failures(draft)
     if settings.volumes.identity != draft.settings.volumes.identity:
         backup_repository.forget_backups(draft)

@@ -13,6 +13,7 @@ from cube.sites.core.acme_interface import (
     OrderRefused,
     OrderStore,
     Revocation,
+    challenge_name,
 )
 
 VALID_MS = 90 * 86_400_000
@@ -36,6 +37,7 @@ class FakeAuthority:
     def __init__(self, ask: Callable[[str, str], str | None], now_ms: Callable[[], int]) -> None:
         self._fetch_challenge = ask
         self._now_ms = now_ms
+        self.txt_values: Callable[[str], list[str]] = lambda _name: []
         self.orders: dict[str, _Order] = {}
         self.accounts: list[str] = []
         self.is_away = False
@@ -70,8 +72,12 @@ class FakeAuthority:
             answer = f"{found.token}.{account}"
             await store.answer(found.token, answer)
             self._check_reachable()
+            if order.dns_zone:
+                is_valid = answer in self.txt_values(challenge_name(found.name))
+            else:
+                is_valid = self._fetch_challenge(found.name, found.token) == answer
             found.stage = (
-                "valid" if self._fetch_challenge(found.name, found.token) == answer else "invalid"
+                "valid" if is_valid and (order.dns_zone or "*" not in found.name) else "invalid"
             )
         if found.stage == "invalid":
             raise OrderRefused(f"http://{found.name}/.well-known/… does not answer as it should")

@@ -36,10 +36,17 @@ class Pebble:
     """A Pebble ACME server that listens on `host` until `close()` is called.
 
     It resolves every domain name to `address` and validates challenges on the port given by `http`.
+    If `resolver` is set, it asks the name server at that host:port instead.
     """
 
     def __init__(
-        self, directory: Path, address: str, http: int, host: str = HOST, **more: object
+        self,
+        directory: Path,
+        address: str,
+        http: int,
+        host: str = HOST,
+        resolver: str = "",
+        **more: object,
     ) -> None:
         self._log = directory / "pebble.log"
         port, management, dns, names = free_ports(4)
@@ -81,7 +88,7 @@ class Pebble:
             "-config",
             str(directory / "pebble.json"),
             "-dnsserver",
-            f"{HOST}:{dns}",
+            resolver or f"{HOST}:{dns}",
             environment={"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"},
         )
         self._wait()

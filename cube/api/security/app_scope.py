@@ -16,11 +16,13 @@ from cube.api.security.auth import Role
 from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
-from cube.model.network.ingress import sites_of
-from cube.model.security.apps import App, NameKind
+from cube.model.network.ingress import site_name, sites_of
+from cube.model.security.apps import App, NameKind, split_name
 from cube.model.storage.operations import OperationKind, data_key
 from cube.model.storage.state import Storage
+from cube.model.storage.stored_values import CERT
 from cube.model.task_ids import TaskIdSet
+from cube.sites.core.certificates import users_secret
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -83,6 +85,13 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     """
     record = state.apps.get(app, App())
     owned, usable = set(record.owned), {*record.owned, *record.granted}
+    granted = {
+        site_name(text).host for kind, text in map(split_name, usable) if kind is NameKind.SITE
+    }
+    # The state of a site's certificate depends on these secrets, which no job can use.
+    for host in granted:
+        supplied = users_secret(state, host)
+        usable.add(NameKind.SECRET.of(supplied.name if supplied else CERT + host))
     jobs = _where(state.jobs, lambda _, job: NameKind.JOB.of(job.name) in owned)
     tasks = immutables.Map(
         (id_, state.tasks[id_]) for job_id in jobs for id_ in state.ids_of_job(job_id)
@@ -128,7 +137,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         lookups=_where(state.lookups, lambda host, _: host in hosts),
-        certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
+        certificates=_where(state.certificates, lambda host, _: host in granted),
     )
 
 

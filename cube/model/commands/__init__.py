@@ -62,6 +62,7 @@ from cube.model.commands.storage import (
     AdoptVolume,
     AdvanceCertificate,
     ForgetCertificates,
+    NoteTxtRecords,
     OwnSecret,
     PushImage,
     RemoveImage,
@@ -135,6 +136,7 @@ __all__ = [
     "Noop",
     "NoteExec",
     "NoteTokenUse",
+    "NoteTxtRecords",
     "NotifyCommand",
     "OwnSecret",
     "PlannedPull",
@@ -251,6 +253,7 @@ Body = (
     | StoreVersion
     | RemoveStored
     | AdvanceCertificate
+    | NoteTxtRecords
     | ForgetCertificates
     | RecordLookups
     | AddNotifyTarget

@@ -65,6 +65,17 @@ class AdvanceCertificate(msgspec.Struct, frozen=True, tag="cert"):
     challenges: tuple[tuple[str, str], ...] = ()
 
 
+class NoteTxtRecords(msgspec.Struct, frozen=True, tag="cert_txt"):
+    """The leader's list of a certificate's TXT records, so that any later leader can delete them.
+
+    It is sent before a record is created, and after the records have been deleted.
+    """
+
+    term: int
+    name: str
+    values: tuple[str, ...]
+
+
 class ForgetCertificates(msgspec.Struct, frozen=True, tag="cert_forget"):
     """The leader's command to remove the certificates of host names that no job uses any more."""
 

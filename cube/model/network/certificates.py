@@ -17,6 +17,7 @@ ACCOUNT, ORDER = "acme/account", "acme/order"
 CHALLENGE_LIFETIME_MS = 600_000  # much longer than a CA needs to validate a challenge
 # ample, since ACME orders run one at a time and have one or two challenges each
 CHALLENGES_MAX = 16
+TXT_VALUES_MAX = 8  # per name; an order needs one, and it is deleted before the next order
 TOKEN_CHARS_MAX = 256
 ANSWER_CHARS_MAX = 512
 CERTIFICATES_MAX = 1_000  # maximum number of host names; same as the limit on secrets
@@ -63,6 +64,9 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     # number of times the private key was reported stolen; ACME orders that began before a theft are
     # rejected
     thefts: int = 0
+    by_dns: bool = False  # whether the last order is validated through DNS instead of HTTP
+    # the values of the challenges' TXT records that Cube must delete; only NoteTxtRecords sets them
+    txt_values: tuple[str, ...] = ()
 
 
 class Challenge(msgspec.Struct, frozen=True):

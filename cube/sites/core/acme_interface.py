@@ -25,9 +25,18 @@ class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
     # The key of a compromised account to deactivate before ordering. An attacker could otherwise
     # use the account's authorizations to get certificates.
     stolen_account_key: str = ""
+    dns_zone: str = ""  # the name's zone if it is validated through DNS, or "" for HTTP
+    # Ask for validation even if a name server seems to lack the record. This host may see another
+    # copy of the zone than the authority does.
+    is_overdue: bool = False
 
     def __repr__(self) -> str:
         return f"CertificateOrder({self.name}, {self.directory})"
+
+
+def challenge_name(name: str) -> str:
+    """Return the name of the TXT record for a host name. A wildcard shares it with its domain."""
+    return f"_acme-challenge.{name.removeprefix('*.')}"
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, tag="revocation"):
@@ -80,7 +89,10 @@ class OrderStore(Protocol):
     async def keep_order(self, url: str, key_pem: str) -> None: ...
 
     async def answer(self, token: str, answer: str) -> None:
-        """Make every node serve `answer` for the challenge `token`."""
+        """Make every node serve `answer` for the challenge `token`, or put it in a TXT record.
+
+        Raise OrderRefused if the record cannot be created.
+        """
         ...
 
 
@@ -105,12 +117,14 @@ class NameCheckResult(msgspec.Struct, frozen=True):
     """The result of checking whether a host name points to this cluster.
 
     If `is_answered` is False, there was no response. The name may still work from the internet,
-    because some routers do not let a host reach its own public address.
+    because some routers do not let a host reach its own public address. `is_private` means that the
+    name has no address that the internet could reach.
     """
 
     leads_here: bool
     message: str = ""
     is_answered: bool = True
+    is_private: bool = False
 
 
 class NameChecker(Protocol):

@@ -17,7 +17,8 @@ from cube.model.network.certificates import (
     CertificateStage,
     SiteCertificate,
 )
-from cube.model.network.ingress import wildcard_of
+from cube.model.network.dns import DNS_SECRET
+from cube.model.network.ingress import is_wildcard, wildcard_of
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
 # delay before retrying a rejected order; doubles with each rejection
@@ -29,6 +30,8 @@ CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX = 5_000, 600_000
 # A name that is unreachable from this host may work from the internet, so order anyway after this
 # long.
 UNANSWERED_MS = 600_000
+RECORD_WAIT_MS = 600_000  # an order waits this long for its TXT record to reach all name servers
+CLEAN_UP_INTERVAL_MS = 60_000  # between attempts to delete a name's TXT records
 ORDERING_MS_MAX = 3_600_000  # an order fails after this long, so that other orders can proceed
 
 
@@ -46,23 +49,38 @@ class ForgetNames(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
 
 
+class CleanUp(msgspec.Struct, frozen=True):
+    """A decision to delete the TXT records of an order that has ended or was abandoned."""
+
+    name: str
+
+
 class SleepUntil(msgspec.Struct, frozen=True):
     """A decision to wait until `at_ms`, or until the cluster state changes if `at_ms` is None."""
 
     at_ms: int | None
 
 
-Decision = OrderNext | ForgetNames | SleepUntil
+Decision = OrderNext | CleanUp | ForgetNames | SleepUntil
 
 
 def decide(
-    state: ClusterState, names: Sequence[str], now_ms: int, checked_at_ms: Mapping[str, int]
+    state: ClusterState,
+    names: Sequence[str],
+    now_ms: int,
+    checked_at_ms: Mapping[str, int],
+    cleaned_at_ms: Mapping[str, int] | None = None,
 ) -> Decision:
-    """Return the next action: order a certificate, forget unused names, or wait.
+    """Return the next action: order a certificate, delete records, forget unused names, or wait.
 
     `names` is the sorted list of all host names that need a certificate. `checked_at_ms` records
-    when this leader last checked each name or tried to order a certificate for it.
+    when this leader last checked each name or tried to order a certificate for it, and
+    `cleaned_at_ms` when it last failed to delete its records.
     """
+    for name in _with_leftovers(state, names):
+        tried_at_ms = (cleaned_at_ms or {}).get(name)
+        if tried_at_ms is None or now_ms - tried_at_ms >= CLEAN_UP_INTERVAL_MS:
+            return CleanUp(name)
     obsolete = _obsolete_names(state, names, now_ms)
     if obsolete:
         return ForgetNames(obsolete)
@@ -75,6 +93,8 @@ def decide(
         certificate = state.certificates.get(name)
         is_ordering = certificate is not None and certificate.stage is CertificateStage.ORDERING
         at_ms = _due_ms(state, name, certificate, now_ms, checked_at_ms.get(name))
+        if not is_ordering:
+            at_ms = max(at_ms, _uncached_ms(state, name))
         due.append(
             (not is_ordering, certificate is not None and bool(certificate.until_ms), at_ms, name)
         )
@@ -84,6 +104,33 @@ def decide(
     return SleepUntil(
         min([certificate[2] for certificate in due if certificate[2] > now_ms], default=None)
     )
+
+
+def _with_leftovers(state: ClusterState, names: Sequence[str]) -> list[str]:
+    """Return the names that have TXT records, but no order that may still need them."""
+    is_on = state.settings.certificates.acme != OFF
+    return sorted(
+        name
+        for name, certificate in state.certificates.items()
+        if certificate.txt_values
+        and not (
+            is_on
+            and certificate.stage is CertificateStage.ORDERING
+            and name in names
+            and users_secret(state, name) is None
+        )
+    )
+
+
+def _uncached_ms(state: ClusterState, name: str) -> int:
+    """Return when the authority's resolver has forgotten the TXT record of the name's twin.
+
+    `example.com` and `*.example.com` have their challenges at the same name.
+    """
+    twin = state.certificates.get(name[2:] if is_wildcard(name) else f"*.{name}")
+    if twin is None or not twin.by_dns or twin.stage is CertificateStage.WAITING:
+        return 0
+    return twin.since_ms + state.settings.ingress.dns.ttl_s * 1000
 
 
 def _is_busy(due: list[tuple[bool, bool, int, str]]) -> bool:
@@ -101,7 +148,9 @@ def _obsolete_names(state: ClusterState, names: Sequence[str], now_ms: int) -> t
         sorted(
             certificate.name
             for certificate in state.certificates.values()
-            if certificate.name not in wanted and certificate.until_ms <= now_ms
+            if certificate.name not in wanted
+            and certificate.until_ms <= now_ms
+            and not certificate.txt_values
         )
     )
 
@@ -122,7 +171,9 @@ def _due_ms(
             0 if checked_at_ms is None else checked_at_ms + pause_ms(now_ms - certificate.since_ms)
         )
     if certificate.stage is CertificateStage.FAILED:
-        return certificate.retry_at_ms
+        credentials = dns_secret(state) if certificate.by_dns else None
+        is_mended = credentials and credentials.newest.created_at_ms > certificate.since_ms
+        return 0 if is_mended else certificate.retry_at_ms
     is_other = certificate.authority != state.settings.certificates.acme
     secret = secret_of(state, name)
     if is_other or secret is None or secret.newest.is_exposed:
@@ -136,6 +187,10 @@ def pause_ms(age_ms: int) -> int:
 
 def secret_of(state: ClusterState, name: str) -> Stored | None:
     return state.stored.get(StoredRef(StoredKind.SECRET, f"{CERT}{name}").key)
+
+
+def dns_secret(state: ClusterState) -> Stored | None:
+    return state.stored.get(StoredRef(StoredKind.SECRET, DNS_SECRET).key)
 
 
 def users_secret(state: ClusterState, name: str) -> Stored | None:
@@ -182,12 +237,14 @@ def waiting(
     )
 
 
-def ordering(certificate: SiteCertificate | None, name: str, now_ms: int) -> SiteCertificate:
+def ordering(
+    certificate: SiteCertificate | None, name: str, now_ms: int, *, by_dns: bool = False
+) -> SiteCertificate:
     known = certificate or _new(name)
     if known.stage is CertificateStage.ORDERING:
         return known
     return msgspec.structs.replace(
-        known, stage=CertificateStage.ORDERING, message="", since_ms=now_ms
+        known, stage=CertificateStage.ORDERING, message="", since_ms=now_ms, by_dns=by_dns
     )
 
 
@@ -238,6 +295,7 @@ def valid(
         until_ms=until_ms,
         authority=settings.acme,
         thefts=certificate.thefts,
+        by_dns=certificate.by_dns,
     )
 
 

@@ -13,18 +13,23 @@ from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
 from cube.model.levels import NAMES_SHOWN_MAX, spec_for_level
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.network.certificates import OFF
 from cube.model.network.ingress import (
     HTTP_PORT,
     HTTPS_PORT,
     INGRESS_GROUP,
     INGRESS_JOB,
     ingress_job,
+    is_wildcard,
+    sites_of,
     uses_image_port,
 )
 from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
 from cube.model.units import listed
+from cube.sites.core.certificates import users_secret
 from cube.sites.core.certified_names import reported_groups
+from cube.sites.core.dns_challenges import wildcard_problem
 from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
@@ -153,7 +158,14 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     if not _is_unreachable(state):
         names = sorted(name for name, group in spec.groups.items() if uses_image_port(group))
         why = _outside_network(state) if names else ""
-        return [f"groups.{name}.ingress: {why}" for name in names if why]
+        return [f"groups.{name}.ingress: {why}" for name in names if why] + [
+            f"groups.{name}.ingress: {problem}"
+            for site, name in sites_of(spec).items()
+            if is_wildcard(site.host)
+            and state.settings.certificates.acme != OFF
+            and users_secret(state, site.host) is None
+            and (problem := wildcard_problem(state.settings.ingress.dns, site.host))
+        ]
     return [
         f"groups.{name}.ingress: {_UNREACHABLE}"
         for name, group in sorted(spec.groups.items())

@@ -16,6 +16,7 @@ from cube.model.network.certificates import (
     NAME_CHARS_MAX,
     ORDER,
     TOKEN_CHARS_MAX,
+    TXT_VALUES_MAX,
     CertificateStage,
     Challenge,
 )
@@ -27,12 +28,26 @@ from cube.statemachine.handlers import stored
 _OPEN = (CertificateStage.WAITING, CertificateStage.ORDERING)
 
 
-def change(draft: Draft, body: c.AdvanceCertificate | c.ForgetCertificates) -> Outcome:
+def change(
+    draft: Draft, body: c.AdvanceCertificate | c.NoteTxtRecords | c.ForgetCertificates
+) -> Outcome:
     if body.term != draft.term:
         return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
     if isinstance(body, c.ForgetCertificates):
         return _forget(draft, body.names)
+    if isinstance(body, c.NoteTxtRecords):
+        return _note_records(draft, body)
     return _advance(draft, body)
+
+
+def _note_records(draft: Draft, body: c.NoteTxtRecords) -> Outcome:
+    known, values = draft.certificates.get(body.name), body.values[-TXT_VALUES_MAX:]
+    if known is None:
+        return Rejected(RejectReason.NOT_FOUND, f"{body.name} has no certificate order")
+    if any([not 0 < len(value) <= ANSWER_CHARS_MAX for value in values]):
+        return Rejected(RejectReason.INVALID, "not a challenge")
+    draft.certificates[body.name] = msgspec.structs.replace(known, txt_values=values)
+    return Done()
 
 
 def _advance(draft: Draft, body: c.AdvanceCertificate) -> Outcome:
@@ -46,8 +61,11 @@ def _advance(draft: Draft, body: c.AdvanceCertificate) -> Outcome:
             return rejection
         if secret.name.startswith(CERT):
             draft.events.append(SecretEvent(secret.name, "set", _newest(draft, secret.name)))
+    known = draft.certificates.get(after.name)
     draft.certificates[after.name] = msgspec.structs.replace(
-        after, message=after.message[:MESSAGE_CHARS_MAX]
+        after,
+        message=after.message[:MESSAGE_CHARS_MAX],
+        txt_values=known.txt_values if known else (),
     )
     if after.stage not in _OPEN:
         draft.drop_stored(_key(ORDER))
@@ -110,7 +128,7 @@ def _forget(draft: Draft, names: tuple[str, ...]) -> Outcome:
 
 
 def reset_failures(draft: Draft) -> None:
-    """Clear earlier certificate order failures after the certificate settings have changed.
+    """Clear earlier certificate order failures after the certificate or DNS settings have changed.
 
     Existing certificates are marked as valid again, because they may not need renewing.
     """

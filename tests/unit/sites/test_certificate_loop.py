@@ -26,6 +26,7 @@ from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certificates import OrderNext, SleepUntil, decide
 from tests.fakes.authority import FakeAuthority
 from tests.fakes.clock import FakeClock
+from tests.fakes.dns_provider import FakeDnsProvider
 from tests.support.builders import Machine, group, job
 
 SHOP = "shop.example.com"
@@ -41,6 +42,8 @@ class Cluster(Machine):
         self.leads_here = True
         self.dies_in = 1_000
         self.authority = FakeAuthority(self.ask, lambda: self.now_ms)
+        self.dns = FakeDnsProvider()
+        self.authority.txt_values = self.dns.values
 
     async def propose(self, body: c.Body, *, actor: str = "") -> Proposed:
         if not self.dies_in:
@@ -75,6 +78,7 @@ class Cluster(Machine):
             lambda: self.now_ms,
             clock,
             lambda: "random",
+            self.dns,
         )
 
     def leader(self) -> CertificateOrderer:

@@ -38,7 +38,13 @@ from cube.sites.adapters.acme.protocol import (
     Request,
     Revoked,
 )
-from cube.sites.core.acme_interface import ORDER_TIMEOUT_S, CertificateOrder, Issued, Revocation
+from cube.sites.core.acme_interface import (
+    ORDER_TIMEOUT_S,
+    CertificateOrder,
+    Issued,
+    Revocation,
+    challenge_name,
+)
 
 REQUEST_TIMEOUT_S = 30
 NONCES_MAX = 4  # maximum attempts per request; the ACME library itself tries twice in each attempt
@@ -53,6 +59,10 @@ _RETRY_AFTER = re.compile(r"retry after (\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d)")
 
 class _OrderRejectedError(Exception):
     """Raised with a readable message when the order cannot be fulfilled."""
+
+
+class _RecordMissingError(Exception):
+    """Raised with a readable message when a challenge's record has not reached a name server."""
 
 
 def main() -> None:
@@ -76,6 +86,8 @@ def _handle_request(order: Request) -> ProcessMessage:
             return _run(order, f"/proc/self/fd/{ca_file.fileno()}")
     except _OrderRejectedError as refusal:
         return Refused(str(refusal))
+    except _RecordMissingError as error:
+        return Disturbed(str(error))
     except errors.ValidationError as error:
         return Refused(_why_invalid(error.failed_authzrs) or "the authority rejected the name")
     except errors.IssuanceError as error:
@@ -184,9 +196,9 @@ class _Ordering:
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])
             acme_order = self._acme.new_order(csr)
             _send_and_wait(KeepOrder(acme_order.uri, key_pem))
+        self._answer_challenges(acme_order)
         deadline = datetime.datetime.now() + datetime.timedelta(seconds=ISSUANCE_TIMEOUT_S)  # noqa: DTZ005 - acme needs naive time
         if acme_order.body.status != messages.STATUS_VALID:
-            self._answer_challenges(acme_order)
             acme_order = self._acme.poll_authorizations(acme_order, deadline)
             acme_order = self._acme.finalize_order(acme_order, deadline)
         else:
@@ -247,21 +259,30 @@ class _Ordering:
         return self._net.post(url, None, new_nonce_url=nonce_url)
 
     def _answer_challenges(self, found: messages.OrderResource) -> None:
-        """Publish the HTTP-01 challenge responses and ask the authority to validate them."""
+        """Publish the challenge responses and ask the authority to validate them."""
+        kind = challenges.DNS01 if self._order.dns_zone else challenges.HTTP01
         for authorization in found.authorizations:
             if authorization.body.status != messages.STATUS_PENDING:
                 continue
             offered = [
-                entry
-                for entry in authorization.body.challenges
-                if isinstance(entry.chall, challenges.HTTP01)
+                entry for entry in authorization.body.challenges if isinstance(entry.chall, kind)
             ]
             if not offered:
-                raise _OrderRejectedError(f"{self._order.directory} does not offer http-01")
+                raise _OrderRejectedError(f"{self._order.directory} does not offer {kind.typ}")
             response, text = offered[0].response_and_validation(self._key)
             _send_and_wait(Answer(offered[0].chall.encode("token"), text))
             if offered[0].status == messages.STATUS_PENDING:
+                if self._order.dns_zone:
+                    self._await_record(text)
                 self._acme.answer_challenge(offered[0], response)
+
+    def _await_record(self, value: str) -> None:
+        from cube.sites.adapters.acme.propagation import await_record, name_servers
+
+        name = challenge_name(self._order.name)
+        lacking = await_record(name_servers(self._order.dns_zone), name, value)
+        if lacking and not self._order.is_overdue:
+            raise _RecordMissingError(f"{lacking} does not have the TXT record {name} yet")
 
 
 def _new_key() -> str:

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import socket
 from collections.abc import Sequence
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from msgspec.structs import replace
 
 from cube.sites.core.acme_interface import NAME_CHECK_TIMEOUT_S, NameCheckResult
 
@@ -52,7 +54,9 @@ class HttpNameChecker:
         found = await asyncio.gather(*checks)
         failures = [result for result in found if not result.leads_here]
         # Report a wrong response in preference to a missing one, because it is more informative.
-        return next((result for result in failures if result.is_answered), (*failures, found[0])[0])
+        worst = next((one for one in failures if one.is_answered), (*failures, found[0])[0])
+        is_public = any(ipaddress.ip_address(address).is_global for address in addresses)
+        return replace(worst, is_private=not is_public)
 
     async def _own_addresses(self) -> set[str]:
         found: set[str] = set()
