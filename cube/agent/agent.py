@@ -184,6 +184,7 @@ class Agent:
             peers=peers,
             tokens=base.trust.tokens,
             seal=sealing_certificates(base.values.seal),
+            read_secret=base.values.kept,
             settings=ApiSettings(image_versions=base.config.images.keep_versions),
             access=make_access(base),
             clock=base.time,

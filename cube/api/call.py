@@ -55,6 +55,7 @@ from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.security.audit import AuditNote
+from cube.model.security.logins import ReadSecret
 from cube.model.security.trust import TOKEN_USE_STEP_MS
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs
@@ -215,6 +216,7 @@ class Api:
         peers: Peers,
         tokens: TokenIssuer,
         seal: SealSecret,
+        read_secret: ReadSecret = lambda _: None,
         settings: ApiSettings | None = None,
         access: Access | None = None,
         clock: Clock,
@@ -242,6 +244,7 @@ class Api:
         self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
         self.image_check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images
         self.cluster, self.peers, self.tokens, self.seal = cluster, peers, tokens, seal
+        self.read_secret = read_secret  # only to check values, which no response may contain
         self.settings = settings = settings or ApiSettings()
         self.clock = clock
         self.host_clock = host_clock or clock  # the clock that timestamps task output

@@ -96,6 +96,7 @@ _NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 # Clients reject a certificate for a wildcard directly below a top-level domain.
 _HOST = rf"(\*\.{_LABEL}\.)?{_LABEL}(\.{_LABEL})*"
+COOKIE = re.compile(r"[A-Za-z0-9._-]{0,64}")
 SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_HOST}(/[A-Za-z0-9._~/-]{{0,200}})?")
 _SITE_ACCEPTED = 'write "shop.example.com", "example.com/shop" or "*.example.com"'
 _ENV_VALUE = {
@@ -357,6 +358,20 @@ GROUP = Section(
         applies=lambda group: group.ingress_tls,
         help="`true` sends the sites' requests to the tasks over HTTPS, without verifying their "
         "certificates.",
+    ),
+    Key(
+        "ingress_h2c",
+        type=Boolean(),
+        applies=lambda group: group.ingress_h2c,
+        help="`true` sends the sites' requests to the tasks over HTTP/2 without TLS, as gRPC needs.",
+    ),
+    Key(
+        "ingress_sticky_cookie",
+        type=Text(COOKIE, 'write a name for the cookie, such as "shop_task"'),
+        applies=lambda group: group.ingress_sticky_cookie,
+        help="The name of a cookie that keeps each visitor of the sites on one task.",
+        example='"shop_task"',
+        more="network.md#sticky-sessions",
     ),
     Key("resources", type=Subtable(RESOURCES), inline=True),
     Key("ports", type=NamedSubtables(PORT, NAME)),

@@ -9,21 +9,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from ipaddress import IPv4Network
 from itertools import accumulate
 
 import msgspec
 
 from cube.jobfile.section import Key, Section
-from cube.jobfile.values import TEXT_MAPPING, Boolean, Text, Texts
+from cube.jobfile.values import TEXT_MAPPING, Boolean, Custom, Text, Texts
 from cube.model.job import PLAIN_JOB_BYTES_MAX, GroupSpec
-from cube.model.middlewares import Middleware
+from cube.model.middlewares import RESERVED_ADDRESSES, BasicAuth, Middleware
 from cube.model.network.ingress import INGRESS_MAX, site_name
-from cube.model.parsing.tree_reader import Table, as_text
+from cube.model.parsing.tree_reader import Table, as_text, shown
+from cube.model.storage.stored_values import NAME, NAME_ACCEPTED
 
 PREFIXES_MAX = 16
 HEADERS_MAX = 32  # maximum number of request or response headers per middleware
 REDIRECT_CHARS_MAX = 256
-PATTERNS_MAX = 256  # maximum number of redirects and prefixes per job, counted once for each site
+RANGES_MAX = 256  # maximum number of address ranges per allow list
+# maximum number of redirects, prefixes, logins and allow lists per job, counted once for each site
+PATTERNS_MAX = 256
 
 _PREFIX = re.compile(r"/[A-Za-z0-9._~/-]{0,200}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
@@ -38,12 +42,41 @@ _ATOM = (
 )
 _REGEX_TOKEN = re.compile(rf"(?:{_ATOM})(?:[*+?]\??)?|\((?:\?:)?|[|^$]")
 
+BASIC_AUTH = Section(
+    Key("secret", type=Text(NAME, NAME_ACCEPTED, required=True)),
+    Key("user_header", type=Text(_HEADER_NAME, 'write a name such as "X-User"'), nullable=True),
+    defaults=BasicAuth(),
+)
+
 MIDDLEWARE = Section(
     Key(
         "sites",
         type=Texts(INGRESS_MAX),
         help="The entries of `ingress` that the middleware applies to. By default, all of them.",
         example="[]",
+    ),
+    Key(
+        "allow",
+        type=Texts(RANGES_MAX),
+        applies=lambda step: step.allow,
+        help="The IPv4 addresses and ranges that may send requests. Others get status 403.",
+        example='["192.0.2.0/24"]',
+        default_note="everyone",
+        more="network.md#logins-and-allow-lists",
+    ),
+    Key(
+        "basic_auth",
+        type=Custom(
+            json_schema=BASIC_AUTH.schema(),
+            to_tree=lambda login: login and BASIC_AUTH.render(login),
+            description="table",
+        ),
+        applies=lambda step: step.basic_auth,
+        help="Asks for a password. `secret` names the secret that holds the users. The optional "
+        "`user_header` names a request header that gets the user's name.",
+        example='{ secret = "staging-users" }',
+        default_note="no login",
+        more="network.md#logins-and-allow-lists",
     ),
     Key(
         "redirect_from",
@@ -90,8 +123,8 @@ MIDDLEWARE = Section(
     defaults=Middleware(),
     intro="Steps that the proxy applies, in order, to the requests for the group's "
     "[sites](network.md#sites). Changing them does not restart tasks. "
-    f"Counted once for each site, a job can have {PATTERNS_MAX} redirects and prefixes, and "
-    f"{PLAIN_JOB_BYTES_MAX >> 10} KiB of middlewares.",
+    f"Counted once for each site, a job can have {PATTERNS_MAX} redirects, prefixes, logins "
+    f"and allow lists, and {PLAIN_JOB_BYTES_MAX >> 10} KiB of middlewares.",
 )
 
 
@@ -103,6 +136,8 @@ def read_middleware(table: Table) -> Middleware:
             sites=tuple(str(site_name(site)) for site in MIDDLEWARE.read(table, "sites")),
             request_headers=lambda: _headers(table.table("request_headers")),
             response_headers=lambda: _headers(table.table("response_headers")),
+            allow=lambda: _ranges(table),
+            basic_auth=lambda: _login(table) if table.has("basic_auth") else None,
         )
     )
     if not _is_simple_regex(step.redirect_from):
@@ -125,9 +160,10 @@ def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
         for step in group.middlewares:
             copies = sum(map(step.applies_to, group.ingress))
             patterns += copies * (bool(step.redirect_from) + len(step.strip_prefixes))
+            patterns += copies * (bool(step.allow) + bool(step.basic_auth))
             size_bytes += copies * len(msgspec.json.encode(step))
     for found, limit, unit in (
-        (patterns, PATTERNS_MAX, "redirects and prefixes"),
+        (patterns, PATTERNS_MAX, "redirects, prefixes, logins and allow lists"),
         (size_bytes, PLAIN_JOB_BYTES_MAX, "bytes"),
     ):
         if found > limit:
@@ -137,6 +173,34 @@ def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
                 f"at most {limit} are accepted",
                 "use fewer middlewares, or list the sites that need each one in its `sites`",
             )
+
+
+def _ranges(table: Table) -> tuple[str, ...]:
+    """Read an allow list, and return its ranges in CIDR notation."""
+    if table.raw("allow") in ([], ()):
+        table.error("allow", "is empty", "list the addresses, or leave it out to allow everyone")
+    ranges = []
+    for text in MIDDLEWARE.read(table, "allow"):
+        try:
+            network = IPv4Network(text, strict=False)
+        except ValueError:
+            hint = "sites do not see IPv6 addresses" if ":" in text else "write 192.0.2.0/24"
+            table.error("allow", f"{shown(text)} is not an IPv4 address or range", hint)
+            continue
+        if network.subnet_of(RESERVED_ADDRESSES):
+            hint = "any IPv6 client can appear there"
+            table.error("allow", f"{shown(text)} is a reserved address", hint)
+        ranges.append(str(network))
+    return tuple(ranges)
+
+
+def _login(step: Table) -> BasicAuth:
+    table = step.table("basic_auth")
+    login = BasicAuth(**BASIC_AUTH.read_all(table))
+    if login.user_header.lower() in _FRAMING_HEADERS:
+        table.error("user_header", "is not a header that a site can set")
+    table.close()
+    return login
 
 
 def _headers(table: Table) -> dict[str, str]:

@@ -169,6 +169,9 @@ def _check_sites(table: Table, group: GroupSpec) -> None:
             table.error("ingress_image_port", "is for containers in the network between tasks")
     elif group.ingress and table.ok("ports") and not site_port(group):
         table.error("ingress", "requires a tcp port that is called http, or the only one")
+    if group.ingress_h2c and group.ingress_tls:
+        hint = "leave it out; sites use HTTP/2 over TLS if the tasks offer it"
+        table.error("ingress_h2c", "conflicts with ingress_tls", hint)
     for position, step in enumerate(group.middlewares if table.ok("ingress") else ()):
         for site in sorted(set(step.sites) - set(group.ingress)):
             path = f"{table.at('middlewares')}[{position}].sites"

@@ -12,6 +12,7 @@ was not meant for it. Versions are compared by port numbers, because names can b
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterator
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +20,10 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.levels import SINCE
+from cube.model.middlewares import guards_of
 from cube.model.network.ingress import site_name, site_port
 from cube.model.parsing.addresses import is_loopback
+from cube.model.protection import removals
 from cube.model.task import Task
 
 # Below this level, most ports without `host` or `publish` were public. See `with_any_ports`.
@@ -180,7 +183,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
     Ports that become private although the file still names them follow, because a file that was
     written for an older release does that without having changed.
     """
-    opened, closed = [], []
+    opened, closed = removals(old, new), []
     for name, group in sorted(new.groups.items()):
         former = old.groups.get(name)
         before, after = openings(former, level), openings(group, level)
@@ -191,7 +194,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
             )
         opened += [
             # A site may come from a compose file's labels, so no key is right for every file.
-            f"groups.{name}{'' if one.site else f'.ports.{one.name}'}: {_describe(one)}"
+            f"groups.{name}{'' if one.site else f'.ports.{one.name}'}: {_describe(one, group)}"
             for one in after
             if not any(_covers(known, one) for known in before)
         ]
@@ -203,6 +206,26 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
             if one.port.any_host and one.name in private and not group.ports[one.name].address
         ]
     return opened + closed
+
+
+def bypasses(spec: JobSpec) -> Iterator[str]:
+    """Yield a `path: message` warning for each port that leads around a login or an allow list."""
+    for name, group in sorted(spec.groups.items()):
+        sites = [site for site in group.ingress if guards_of(group.middlewares, site)]
+        if not sites:
+            continue
+        effect = f"which bypasses the protection of https://{sites[0]}"
+        if is_on_host(group):
+            yield f"groups.{name}: the tasks listen on the host's network, {effect}"
+            continue
+        own = group.ports.get(site_port(group))
+        for one in {one.name: one for one in openings(group) if one.way is not Way.SITE}.values():
+            is_same = own is None or own.target in one.port.numbers(one.port.target)
+            if is_same and one.port.protocol is Protocol.TCP:
+                yield (
+                    f"groups.{name}.ports.{one.name}: the port is also public, {effect}; stop "
+                    "publishing it, or limit it to 127.0.0.1"
+                )
 
 
 def _covers(known: Opening, new: Opening) -> bool:
@@ -218,7 +241,7 @@ def _covers(known: Opening, new: Opening) -> bool:
     )
 
 
-def _describe(opening: Opening) -> str:
+def _describe(opening: Opening, group: GroupSpec) -> str:
     port = opening.port
 
     def numbers(first: int) -> str:
@@ -227,7 +250,10 @@ def _describe(opening: Opening) -> str:
 
     what = numbers(port.target) if port.target else "the service"
     if opening.site:
-        return f"makes {what} public at https://{opening.site}"
+        guards = guards_of(group.middlewares, opening.site)
+        login = ", with a login" if any(guard.login for guard in guards) else ""
+        allow = ", for allowed addresses" if any(guard.allow for guard in guards) else ""
+        return f"makes {what} public at https://{opening.site}{login}{allow}"
     where = "every node" if opening.way is Way.PUBLISH else port.address or "each task's node"
     at = numbers(opening.number) if opening.number else "a free port"
     return f"makes {what} public at {at} of {where}"

@@ -481,6 +481,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     disposable: bool = False
     time_limit_ms: int = 0  # a task fails for good this long after it was placed; 0 means never
     endpoint_mode: EndpointMode = EndpointMode.AUTO
+    ingress_h2c: bool = False  # sites connect to the tasks over HTTP/2 without TLS
+    ingress_sticky_cookie: str = ""  # the name of the cookie that keeps a visitor on one task
 
     @property
     def request_wait_ms(self) -> int:
@@ -516,6 +518,10 @@ class GroupSpec(msgspec.Struct, frozen=True):
             or any(mount.is_sticky for mount in self.mounts)
             or any(mount.is_network and not mount.read_only for mount in self.mounts)
         )
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.count > 1 or self.everywhere or self.autoscale is not None
 
     @property
     def canaries(self) -> int:
@@ -606,6 +612,8 @@ IN_PLACE_FIELDS = frozenset(
         "placement",
         "ingress",
         "ingress_tls",
+        "ingress_h2c",
+        "ingress_sticky_cookie",
         "middlewares",
         "internal",
         "endpoint_mode",

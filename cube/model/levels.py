@@ -52,6 +52,7 @@ SINCE: dict[str, int] = {
     "AdoptVolume": 5,
     "AnnounceShutdown": 5,
     "ApplyPlan.pulls": 5,
+    "BasicAuth": 5,
     "DnsSettings": 5,
     "Destination": 5,
     "DockerOptions.metadata": 5,
@@ -74,6 +75,8 @@ SINCE: dict[str, int] = {
     "Forgotten": 5,
     "GroupSpec.disposable": 5,
     "GroupSpec.endpoint_mode": 5,
+    "GroupSpec.ingress_h2c": 5,
+    "GroupSpec.ingress_sticky_cookie": 5,
     "GroupSpec.time_limit_ms": 5,
     "IngressSettings.address": 5,
     "IngressSettings.dns": 5,
@@ -84,6 +87,8 @@ SINCE: dict[str, int] = {
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
     "Lookup": 5,
+    "Middleware.allow": 5,
+    "Middleware.basic_auth": 5,
     "MountType.FILES": 5,
     "NextImage": 5,
     "Node.engine_down_at_ms": 5,
@@ -146,6 +151,7 @@ LARGE_JOBS_LEVEL = 5  # from then on, jobs may have more variables, and their en
 _OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
 LISTENING_LEVEL = SINCE["Task.listening"]
+ACCESS_LEVEL = SINCE["Middleware.allow"]  # also for logins, h2c and sticky sessions
 PLATFORMS_LEVEL = SINCE["SubmitJob.platforms"]
 UNMASKED_LEVEL = 5  # from then on, all nodes understand `systempaths=unconfined`
 LOOPBACK_LEVEL = 5  # from then on, a published port may be limited to a loopback address
@@ -285,7 +291,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
     Containers with ports get a shutdown delay, because older nodes do not wait for requests.
     `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
     Every name resolves to a virtual address. A loopback port is open only where its tasks run.
-    A platform is a constraint on the node's architecture.
+    A platform is a constraint on the node's architecture. A single task needs no sticky cookie.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
@@ -296,6 +302,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
             update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
             endpoint_mode=EndpointMode.AUTO,
+            ingress_sticky_cookie=group.ingress_sticky_cookie if group.is_replicated else "",
             ports={key: _old_port(port) for key, port in group.ports.items()},
         )
         for name, group in spec.groups.items()

@@ -84,6 +84,8 @@ def one_off_spec(
         network_aliases=(),
         ingress=(),
         ingress_image_port=False,
+        ingress_h2c=False,
+        ingress_sticky_cookie="",
         middlewares=(),
     )
     return JobSpec(

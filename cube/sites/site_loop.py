@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -14,13 +14,15 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch
+from cube.model.middlewares import login_secrets
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
+from cube.model.security.logins import Users, users_of
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
 from cube.sites.core.balancer_config import wants_visitors
 from cube.sites.core.certificates import served_secret
-from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document
+from cube.sites.core.proxy_config import Certificate, Site, SitePlanner, challenges_of, document
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
 
@@ -128,16 +130,26 @@ class SiteLoop:
         # invalidates the cache daily, so that generated certificates are renewed
         day = self._clock.now_ms() // DAY_MS
         trusted_proxies = state.settings.ingress.trusted_proxies
-        inputs = (sites, trusted_proxies, state.stored, self._values.site_key(), day)
+        inputs = (sites, trusted_proxies, state.stored, state.apps, self._values.site_key(), day)
         # this comparison is usually cheap, because unchanged inputs are the same objects
         if inputs != self._document_inputs:
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
-            config = document(sites, found, trusted_proxies)
+            config = document(sites, found, trusted_proxies, self._users(state, sites))
             self._document_inputs, self._cached_document = (
                 inputs,
                 msgspec.json.encode(config, order="sorted"),
             )
         return self._cached_document
+
+    def _users(self, state: ClusterState, sites: Sequence[Site]) -> dict[str, dict[str, Users]]:
+        """Return the users of the sites' logins by job and secret, omitting the unusable secrets."""
+        found: dict[str, dict[str, Users]] = {}
+        for job, secret in {(s.job, name) for s in sites for name in login_secrets(s.middlewares)}:
+            try:
+                found.setdefault(job, {})[secret] = users_of(state, job, secret, self._values.kept)
+            except BadPacket as error:
+                _log.error("login_closed job=%s secret=%s cause=%s", job, secret, error)
+        return found
 
     def _certificate(self, state: ClusterState, host: str) -> Certificate:
         """Return the certificate from the host's secret if it is usable, or else a generated one."""

@@ -22,9 +22,11 @@ from urllib.parse import unquote
 import pytest
 
 from cube.model.network.ingress import sites_of
+from cube.model.security.logins import parse_users
 from cube.sites.core.proxy_config import Site
 from tests.contract import test_site_proxy
 from tests.contract.test_site_proxy import CaddyProcess
+from tests.support.logins import ANN, BOB, MD5, authorization, in_label
 from tests.support.ports import free_ports
 from tests.support.programs import find_program
 from tests.unit.compose.composing import composed
@@ -32,8 +34,13 @@ from tests.unit.compose.composing import composed
 pytestmark = pytest.mark.promise("P1")
 
 MIDDLEWARES: dict[str, Any] = {
-    "login": {"basicauth": {"users": "ann:x"}},
-    "office": {"ipallowlist": {"sourcerange": "192.0.2.0/24"}},
+    "login": {"basicauth": {"users": ANN}},
+    "office": {"ipallowlist": {"sourcerange": "127.0.1.0/24"}},
+    "both": {"chain": {"middlewares": "office,login"}},
+    "named": {
+        "basicauth": {"users": f"{ANN},{BOB}", "headerfield": "X-User", "removeheader": "true"}
+    },
+    "weak": {"basicauth": {"users": MD5}},
     "sso": {"forwardauth": {"address": "http://127.0.0.1:9"}},
     "chained": {"chain": {"middlewares": "login"}},
     "strip": {"stripprefix": {"prefixes": "/hook"}},
@@ -66,6 +73,11 @@ LAYOUTS: dict[str, tuple[list[Router], str]] = {
     "first.org": ([Router(HOOK), Router(ALL, "login", priority=99)], ""),
     "exact.org": ([Router(ALL), Router(f"{ALL} && Path(`/admin`)", "login")], ""),
     "dot.org": ([Router(ALL), Router("Host(`HOST.`) && PathPrefix(`/admin`)", "login")], ""),
+    "around.org": ([Router(ALL), Router(ADMIN, "login")], "/hook/admin"),
+    "fenced.org": ([Router(ALL), Router(ADMIN, "both", "api")], "/a"),
+    "inner.org": ([Router(ALL), Router(prefix("/hook/admin/"), "office")], "/hook/a"),
+    "named.org": ([Router(ALL, "named")], ""),
+    "weak.org": ([Router(ALL, "weak"), Router(HOOK)], "/hook"),
     "plain.org": ([Router(ALL)], "/@a%2fb/..%2F/c//d;e"),
 }
 
@@ -77,22 +89,24 @@ def routers() -> Iterator[tuple[str, Router]]:
             yield name, router._replace(rule=router.rule.replace("HOST", host))
 
 
-def cube_sites(backends: dict[str, str]) -> list[Site]:
+def cube_document(caddy: CaddyProcess, backends: dict[str, str]) -> bytes:
     labels = {name: {"traefik.http.services.s.loadbalancer.server.port": "80"} for name in backends}
     for name, kinds in MIDDLEWARES.items():
         [(kind, options)] = kinds.items()
         for key, value in options.items():
-            labels["web"][f"traefik.http.middlewares.{name}.{kind}.{key}"] = value
+            labels["web"][f"traefik.http.middlewares.{name}.{kind}.{key}"] = in_label(value)
     for name, router in routers():
         options = {"rule": router.rule, "tls": "true", "priority": str(router.priority)}
         for key, value in (options | {"middlewares": router.middleware}).items():
             labels[router.service][f"traefik.http.routers.{name}.{key}"] = value
     services = {name: {"image": "app", "labels": found} for name, found in labels.items()}
-    spec, sites = composed({"services": services}).spec, []
+    project = composed({"services": services})
+    spec, sites = project.spec, []
     for site, name in sorted(sites_of(spec).items(), key=lambda item: -len(item[0].path)):
         steps = tuple(step for step in spec.groups[name].middlewares if step.applies_to(str(site)))
         sites.append(Site(site.host, site.path, "shop", name, (backends[name],), False, steps))
-    return sites
+    users = {value.ref.name: parse_users(value.data) for value in project.to_store}
+    return caddy.document(*sites, users={"shop": users})
 
 
 def traefik_config(backends: dict[str, str]) -> dict[str, object]:
@@ -117,8 +131,10 @@ async def backends() -> AsyncIterator[dict[str, str]]:
     async def start(name: str) -> asyncio.Server:
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
-                target = (await reader.readuntil(b"\r\n\r\n")).split()[1]
-                got = b"Got: %s %s\r\n" % (name.encode(), target)
+                head = await reader.readuntil(b"\r\n\r\n")
+                got = b"Got: %s %s\r\n" % (name.encode(), head.split()[1])
+                for line in sorted(re.findall(rb"\n((?:X-User|Authorization): .*\n)", head)):
+                    got += b"Saw-" + line
                 writer.write(b"HTTP/1.1 204 OK\r\nConnection: close\r\n%s\r\n" % got)
 
         return await asyncio.start_server(answer, "127.0.0.1", 0)
@@ -148,6 +164,19 @@ class Client:
             self.close()
         got = re.search(r"Got: (\S+) (\S+)", head)
         return got.groups() if got else ()
+
+    async def outcome(
+        self, host: str, target: str, source: str, headers: dict[str, str]
+    ) -> list[str]:
+        """Return a request's status, its kind of challenge, and what the service saw of it."""
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", self._port, ssl=self._tls, server_hostname=host, local_addr=(source, 0)
+        )
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        writer.write(f"HEAD {target} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n".encode())
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        writer.transport.abort()
+        return [head.split()[1], *sorted(re.findall(r"Basic(?= realm)|(?:Got:|Saw-)[^\r]*", head))]
 
     def close(self) -> None:
         if self._streams:
@@ -201,7 +230,7 @@ async def cube(
     client = Client(caddy.ports[1])
     try:
         await caddy.start()
-        assert await caddy.proxy.load(caddy.document(*cube_sites(backends))) == ""
+        assert await caddy.proxy.load(cube_document(caddy, backends)) == ""
         yield client
     finally:
         client.close()
@@ -262,6 +291,10 @@ def protected_handlers(host: str, reached: tuple[str, ...]) -> set[tuple[str, st
         "first.org": "",
         "exact.org": "/admin$",
         "dot.org": "/admin",
+        "around.org": "/admin",
+        "fenced.org": "/admin",
+        "inner.org": "/hook/admin/",
+        "named.org": "",
     }.get(host, "(?!/hook)")
     paths = {name: read(target.partition("?")[0]) for name, read in READINGS.items()}
     return {(service, name) for name, path in paths.items() if re.match(protected, path)}
@@ -283,3 +316,27 @@ async def test_no_request_reaches_a_protected_handler_only_through_cube(
                 if ours - protected_handlers(host, theirs):
                     breaches.append((header, target, got, theirs))
     assert not breaches, "\n".join(map(str, breaches))
+
+
+async def test_login_and_allow_list_admit_the_same_visitors_as_in_traefik(
+    cube: Client, traefik: Client
+) -> None:
+    places = [
+        ("login.org", "/"), ("login.org", "/hook"), ("slash.org", "/a"), ("beside.org", "/admin/a"),
+        ("around.org", "/"), ("around.org", "/admin"), ("around.org", "/admin.php"),
+        ("fenced.org", "/admin/a"), ("inner.org", "/hook/admin/a"), ("named.org", "/"),
+    ]  # fmt: skip
+    visitors = [
+        {},
+        authorization("ann"),
+        authorization("ann") | {"X-User": "root"},
+        authorization("ann", "bob-password"),
+        {"Authorization": "Bearer ann"},
+        {"X-Forwarded-For": "127.0.1.1", "X-Real-Ip": "127.0.1.1"},
+    ]
+    statuses = set()
+    for place, source, headers in itertools.product(places, ("127.0.1.1", "127.0.2.1"), visitors):
+        expected = await traefik.outcome(*place, source, headers)
+        assert await cube.outcome(*place, source, headers) == expected, (place, source, headers)
+        statuses.add(expected[0])
+    assert statuses == {"204", "401", "403"}

@@ -20,6 +20,7 @@ from aiohttp import web
 from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
 from cube.model.network.ingress import DIRECTORY
+from cube.model.security.logins import Users
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Certificate, Site, document
@@ -46,9 +47,10 @@ class CaddyProcess:
         *sites: Site,
         trusted: tuple[str, ...] = (),
         certificates: dict[str, Certificate] | None = None,
+        users: dict[str, dict[str, Users]] | None = None,
     ) -> bytes:
         certificates = certificates or {site.host: CERTIFICATE for site in sites}
-        made: Any = document(sites, certificates, trusted)
+        made: Any = document(sites, certificates, trusted, users)
         for server, port in zip(("http", "https", "forwarded"), self.ports, strict=True):
             if server in made["apps"]["http"]["servers"]:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]

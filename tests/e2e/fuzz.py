@@ -80,6 +80,7 @@ CONTAINERS = {
             "ingress": ["db.example.com/api"],
             "ingress_image_port": True,
             "ingress_tls": True,
+            "ingress_sticky_cookie": "task",
             "middlewares": [
                 {
                     "sites": ["db.example.com/api"],
@@ -90,6 +91,7 @@ CONTAINERS = {
                     "request_headers": {"X-Tier": "gold"},
                     "response_headers": {"Server": ""},
                     "compress": True,
+                    "allow": ["192.0.2.0/24"],
                 }
             ],
             "mounts": [

@@ -136,6 +136,7 @@ async def served(
         peers=peers,
         tokens=token_issuer(world),
         seal=stored_values(lambda: world.state).seal,
+        read_secret=stored_values(lambda: world.state).kept,
         settings=settings,
         access=access,
         clock=clock,

@@ -21,6 +21,7 @@ from tests.faults.cluster import Agent
 from tests.faults.draining import Service, start_caller
 from tests.faults.networked import Networked, add_server, networked
 from tests.faults.proxies import IMAGE, UNVERIFIED_TLS, import_proxy
+from tests.support.logins import ANN, BOB, authorization, in_label
 from tests.support.programs import require
 from tests.support.site_certificates import signed
 
@@ -93,12 +94,52 @@ services:
       traefik.http.middlewares.login.basicauth.users: admin:hash
 """
 
+# `web` answers with its host name, and `api` with the protocol that it was asked in.
+CLUB = """
+name: club
+services:
+  web:
+    image: busybox
+    command: httpd -f -p 80 -h /etc
+    stop_grace_period: 1s
+    x-cube: {update: {min_healthy: 0s}}
+    labels:
+      traefik.http.routers.web.rule: Host(`club.example.com`)
+      traefik.http.routers.web.middlewares: login
+      traefik.http.middlewares.login.basicauth.users: USERS
+      traefik.http.services.web.loadbalancer.server.port: 80
+      traefik.http.services.web.loadbalancer.sticky.cookie: "true"
+  api:
+    image: PROXY_IMAGE
+    command: [sh, -c, 'cd /tmp; echo "$$SITE" >Caddyfile; HOME=/tmp exec caddy run']
+    stop_grace_period: 1s
+    x-cube: {update: {min_healthy: 0s}}
+    environment:
+      SITE: |
+        {
+          servers {
+            protocols h1 h2 h2c
+          }
+        }
+        :50051
+        respond {http.request.proto}
+    labels:
+      traefik.http.routers.api.rule: Host(`grpc.example.com`)
+      traefik.http.routers.api.middlewares: office
+      traefik.http.middlewares.office.ipallowlist.sourcerange: OFFICE, 128.0.0.0/1
+      traefik.http.services.api.loadbalancer.server.port: 50051
+      traefik.http.services.api.loadbalancer.server.scheme: h2c
+"""
+
 
 class Site:
     """An external client that has resolved the site's name to the given agent's host."""
 
     def __init__(self, cluster: Networked, agent: Agent, host: str = HOST) -> None:
         self._cluster, self._agent, self._host = cluster, agent, host
+        self.headers: dict[
+            str, str
+        ] = {}  # sent with each request; gets the cookie that a site sets
 
     def ask(self, path: str = "/", *, tls: bool = True) -> tuple[int, str, str]:
         """Return the status, body and Location header of a GET request. Raise OSError on failure."""
@@ -106,8 +147,10 @@ class Site:
         connection = http.client.HTTPConnection(self._host)
         connection.sock = sock
         with contextlib.closing(connection):
-            connection.request("GET", path)
+            connection.request("GET", path, headers=self.headers)
             answer = connection.getresponse()
+            if cookie := answer.headers.get("Set-Cookie"):
+                self.headers["Cookie"] = cookie.partition(";")[0]
             body = answer.read().decode().strip()
             return answer.status, body, answer.headers.get("Location", "")
 
@@ -273,6 +316,59 @@ def test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added(shop
     cluster.wait_for("the canary answers", open_targets)
     assert ({task["version"] for task in cluster.tasks("wiki")}, open_targets()) == ({1, 2}, {9000})
     cluster.cube("rm", "--yes", "wiki")
+
+
+@pytest.mark.promise("P1")
+def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "club.yaml"
+    with cluster.network.dial(cluster.agents[0].host, 443, 10) as sock:
+        office = sock.getsockname()[0]
+    text = CLUB.replace("USERS", in_label(ANN)).replace("OFFICE", office)
+    file.write_text(text.replace("PROXY_IMAGE", IMAGE))
+    cluster.cube("run", str(file))
+    club, grpc = (
+        [Site(cluster, agent, f"{name}.example.com") for agent in cluster.agents]
+        for name in ("club", "grpc")
+    )
+
+    def wait_for_status(status: int) -> None:
+        cluster.wait_for(
+            f"every node answers {status}",
+            lambda: all((site.try_ask("/hostname") or (0,))[0] == status for site in club),
+        )
+
+    def task_of(headers: dict[str, str], site: Site) -> str:
+        site.headers = headers
+        return (site.try_ask("/hostname") or (0, ""))[1]
+
+    wait_for_status(401)
+    cluster.wait_for("h2c is used", lambda: all(s.try_ask() == (200, "HTTP/2.0", "") for s in grpc))
+    # The host's own IPv6 client, like its IPv4 one, is not in the allow list.
+    options = ("-sSk", "--noproxy", "*", "--resolve", "grpc.example.com:443:[::1]")
+    assert cluster.run(1, "curl", *options, "https://grpc.example.com/").strip() == "forbidden"
+
+    early = club[0].headers = club[1].headers = authorization("ann")
+    wait_for_status(200)
+    first = task_of(early, club[0])
+    cluster.cube("scale", "club/web=3")
+    visitors: dict[str, dict[str, str]] = {}
+
+    def reaches_all_tasks(site: Site) -> bool:
+        arrivals = [(task_of(new := authorization("ann"), site), new) for _ in range(30)]
+        visitors.update(found := {task: headers for task, headers in arrivals if task})
+        return len(found) == 3
+
+    cluster.wait_for("all tasks get visitors", lambda: all(map(reaches_all_tasks, club)))
+    for task, headers in (*visitors.items(), (first, early)):
+        assert {task_of(headers, site) for site in club * 5} == {task}
+
+    users = shop.directory / "users"
+    users.write_text(BOB)
+    cluster.cube("secret", "set", "club.login.users", str(users))
+    wait_for_status(401)
+    early |= authorization("bob")
+    assert {task_of(early, site) for site in club} == {first}
+    cluster.cube("rm", "--yes", "club")
 
 
 def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:

@@ -13,6 +13,7 @@ from cube.api import query
 from cube.api.bodies import check_media_type, decode_json, read_body, read_empty_body
 from cube.api.call import JSON, Answer, Call, Reply, named
 from cube.api.errors import Problem, invalid
+from cube.api.handlers.jobs import logins
 from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
@@ -179,6 +180,7 @@ async def _store(
             raise invalid("value", "is empty")
         if problem := secret_error(name, value):
             raise invalid("value", problem)
+        logins.check_secret(call, name, value)
         try:
             data, fingerprint = call.api.seal(name, value)
         except BadPacket as error:

@@ -203,7 +203,8 @@ def for_oldest_node(client: Client, composed: Composed) -> Composed:
     has_mode = any(group.endpoint_mode != "auto" for group in spec.groups.values())
     has_new_port = any(port.any_host or (port.publish and port.address) for port in ports)
     has_platform = any(group.docker.platform for group in spec.groups.values())
-    if not (is_marked or has_mode or has_new_port or has_platform):
+    is_sticky = any(group.ingress_sticky_cookie for group in spec.groups.values())
+    if not (is_marked or has_mode or has_new_port or has_platform or is_sticky):
         return composed  # an older agent can read this, so save the request
     from cube.model.levels import CONFIDENTIAL_LEVEL, LEVEL, spec_for_level
 

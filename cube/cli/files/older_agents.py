@@ -14,6 +14,7 @@ from cube.jobfile import losses
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec
+from cube.model.levels import OLDEST_LEVEL
 from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.views.dry_runs import PreparedJob
 
@@ -44,6 +45,7 @@ def refused_sites(client: Client, spec: JobSpec) -> dict[str, str]:
     apps = {app.name: App(app.owned, app.granted) for app in client.apps()}
     caller = client.status().caller
     if caller is None:
-        return SiteRights(owners).refusals(spec)
+        return SiteRights(owners, level=OLDEST_LEVEL).refusals(spec)
     app = caller.app or owner_of(apps, NameKind.JOB.of(spec.name))
-    return SiteRights(owners, caller.role == "operator", app, apps.get(app, App())).refusals(spec)
+    rights = SiteRights(owners, caller.role == "operator", app, apps.get(app, App()), OLDEST_LEVEL)
+    return rights.refusals(spec)

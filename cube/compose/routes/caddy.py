@@ -13,7 +13,7 @@ from cube.compose.routes.route import (
     Match,
     Route,
     Service,
-    is_https,
+    scheme_of,
     scheme_problem,
     under,
 )
@@ -64,8 +64,9 @@ def caddy_routes(service: Service) -> Iterator[Route]:
                 service.port(found["port"] or "80"),
                 len(path),
                 problem=_UNVERIFIED
-                if is_https(found["scheme"])
+                if found["scheme"] == "https"
                 else scheme_problem(found["scheme"]),
+                scheme=scheme_of(found["scheme"]),
             )
 
 

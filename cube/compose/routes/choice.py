@@ -28,8 +28,8 @@ class Choice(msgspec.Struct):
     refusal: str
 
     @property
-    def backend(self) -> tuple[str, int, bool]:
-        return self.route.group, self.route.port, self.route.is_tls
+    def backend(self) -> tuple[str, int, str]:
+        return self.route.group, self.route.port, self.route.scheme
 
     @property
     def treatment(self) -> tuple[object, tuple[Middleware, ...]]:
@@ -107,14 +107,14 @@ def _limit_groups(choices: list[Choice]) -> None:
 
     The port with the shortest path and host is kept, because it is most likely the main one.
     """
-    ports: dict[str, tuple[int, bool]] = {}
+    ports: dict[str, tuple[int, str]] = {}
     sites: dict[str, set[SiteName]] = {}
     for choice in sorted(choices, key=lambda c: (len(c.match.site.path), len(c.match.site.host))):
         if choice.refusal:
             continue
-        group, port, is_tls = choice.backend
+        group, port, scheme = choice.backend
         taken = sites.setdefault(group, set())
-        if ports.setdefault(group, (port, is_tls)) != (port, is_tls):
+        if ports.setdefault(group, (port, scheme)) != (port, scheme):
             choice.refusal = f"all sites of a service lead to {port_name(*ports[group])}"
         elif len(taken | {choice.match.site}) > INGRESS_MAX:
             choice.refusal = f"a service has at most {INGRESS_MAX} sites"
@@ -133,15 +133,17 @@ def _conflict(choice: Choice, other: Choice) -> str:
     is_preferred = is_exception or (is_inside and mine.host == theirs.host)
     is_first = other.route.priority >= choice.route.priority
     name = shown(str(theirs)) if other.match.host else "another route"
-    if other.route.guard:
+    is_alike = other.treatment == choice.treatment
+    if other.route.guard or (other.route.is_protected and other.refusal and not is_alike):
         is_exposed = is_first or is_inside or is_exception or mine == theirs
         return f"its requests could bypass the restrictions of {name}" if is_exposed else ""
-    if other.treatment == choice.treatment:
+    if is_alike:
         return ""
     # A site for /admin does not match /admin.php, so the outer site would get that request.
+    # Only a login or an allow list also covers such paths.
     is_shared = is_inside and other.route.group == choice.route.group
     if is_shared and any(
-        step.may_restrict and step not in choice.route.middlewares
+        step.may_restrict and not step.guard and step not in choice.route.middlewares
         for step in other.route.middlewares
     ):
         return f"its requests could bypass the middlewares of {name}"

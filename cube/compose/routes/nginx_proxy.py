@@ -11,11 +11,16 @@ from cube.compose.routes.route import (
     Match,
     Route,
     Service,
-    is_https,
+    scheme_of,
     scheme_problem,
     split_list,
     under,
 )
+from cube.model.middlewares import Middleware
+
+_SCHEMES = {"grpc": "h2c", "grpcs": "https"}
+# the ranges in nginx-proxy's network_internal.conf
+_INTERNAL = Middleware(allow=("127.0.0.0/8", "10.0.0.0/8", "192.168.0.0/16", "172.16.0.0/12"))
 
 
 def nginx_proxy_routes(service: Service) -> Iterator[Route]:
@@ -40,16 +45,17 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
         )
         for host in split_list(env["VIRTUAL_HOST"].lower()) or [""]
     )
-    guard = ""
-    if env.get("NETWORK_ACCESS", "external") != "external":
-        guard = "Cube does not implement NETWORK_ACCESS"
+    guard, access = "", env.get("NETWORK_ACCESS", "external")
+    if access not in ("external", "internal"):
+        guard = "NETWORK_ACCESS is neither internal nor external"
     elif under(service.labels, "com.github.nginx-proxy.nginx-proxy.ssl_verify_client"):
         guard = "Cube does not check client certificates"
-    problem = scheme_problem(env.get("VIRTUAL_PROTO"))
+    scheme = scheme_of(env.get("VIRTUAL_PROTO"))
+    problem = scheme_problem(scheme := _SCHEMES.get(scheme, scheme))
     if env.get("VIRTUAL_DEST"):
         problem = "sites do not rewrite paths as VIRTUAL_DEST does"
     port, remark = service.port(env.get("VIRTUAL_PORT")), ""
     if not port and not env.get("VIRTUAL_PORT"):
         port, remark = 80, "set VIRTUAL_PORT if that is the wrong port"
-    priority, is_tls = len(prefix.rstrip("/")), is_https(env.get("VIRTUAL_PROTO"))
-    yield Route(service.group, path, matches, port, priority, guard, problem, remark, is_tls)
+    priority, steps = len(prefix.rstrip("/")), (_INTERNAL,) if access == "internal" else ()
+    yield Route(service.group, path, matches, port, priority, guard, problem, remark, scheme, steps)

@@ -7,14 +7,17 @@ import re
 
 import msgspec
 
-from cube.model.middlewares import Middleware
+from cube.model.middlewares import Middleware, guards_of
 from cube.model.network.ingress import SiteName, site_name, wildcard_of
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
 
 IMAGE_PORT = -1  # stands for the lowest TCP port that the image exposes
+USERS_FILE = ".usersfile"  # ends the name of a secret that the user must store for a login
 ALWAYS_FIRST = math.inf  # the priority of a route that may take precedence over any other
+
+_SCHEMES = {"http": "", "https": " (HTTPS, with any certificate)", "h2c": " (h2c)"}
 
 
 class Match(msgspec.Struct, frozen=True):
@@ -54,6 +57,7 @@ class Service(msgspec.Struct, frozen=True):
     ports in `expose` and `ports`.
     """
 
+    project: str
     group: str
     path: str
     image: str
@@ -61,7 +65,6 @@ class Service(msgspec.Struct, frozen=True):
     labels_path: str
     env: dict[str, str]
     ports: tuple[int, ...]
-    is_replicated: bool
 
     def port(self, written: str | None) -> int:
         """Return the port that was written, or else the service's only port, or else 0."""
@@ -91,8 +94,15 @@ class Route(msgspec.Struct, frozen=True):
     guard: str = ""
     problem: str = ""
     remark: str = ""  # an assumption that the user should check
-    is_tls: bool = False  # whether the service expects HTTPS
+    scheme: str = "http"  # or "https" or "h2c"
     middlewares: tuple[Middleware, ...] = ()
+    sticky_cookie: str = ""
+    users: dict[str, bytes] = {}  # the values of its logins' secrets; empty if the user stores one
+
+    @property
+    def is_protected(self) -> bool:
+        """Return True if the route has a login or an allow list."""
+        return bool(guards_of(self.middlewares))
 
     @property
     def may_restrict(self) -> bool:
@@ -118,18 +128,18 @@ def split_list(text: str) -> list[str]:
     return [item.strip() for item in text.split(",") if item.strip()]
 
 
-def is_https(scheme: str | None) -> bool:
-    return (scheme or "").lower() == "https"
+def scheme_of(written: str | None) -> str:
+    return (written or "http").lower()
 
 
 def scheme_problem(scheme: str | None) -> str:
     """Return the reason why a site cannot use this protocol to reach a service, or ""."""
-    if not scheme or scheme.lower() in ("http", "https"):
+    if scheme_of(scheme) in _SCHEMES:
         return ""
-    return f"the service expects {shown(scheme)}, and sites send only HTTP or HTTPS"
+    return f"the service expects {shown(scheme)}, and sites send only HTTP, HTTPS or h2c"
 
 
-def port_name(port: int, is_tls: bool) -> str:
+def port_name(port: int, scheme: str) -> str:
     """Describe where a route leads, for a message."""
     name = "the lowest port that the image exposes" if port == IMAGE_PORT else f"port {port}"
-    return f"{name} (HTTPS, with any certificate)" if is_tls else name
+    return name + _SCHEMES[scheme]

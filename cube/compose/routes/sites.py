@@ -6,7 +6,10 @@ import copy
 import re
 from collections.abc import Mapping
 
+import msgspec
+
 from cube.compose.notes import Weight
+from cube.compose.preparation import ValueToStore
 from cube.compose.routes.caddy import caddy_routes
 from cube.compose.routes.choice import Choice, choose, is_site
 from cube.compose.routes.nginx_proxy import nginx_proxy_routes
@@ -18,6 +21,7 @@ from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec, JobSpec, Protocol
 from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, is_wildcard, sites_of
+from cube.model.storage.stored_values import StoredKind, StoredRef
 
 MATCHES_MAX = 512  # maximum number of hosts and paths in a project; they are compared in pairs
 
@@ -37,8 +41,8 @@ _LOCAL_NAME = re.compile(r"[^.]*|.*\.(localhost|local|lan|home|internal|test|hom
 def add_sites(reading: Reading, spec: JobSpec) -> JobSpec:
     """Return the job with a site for each route that a site can replace. This never fails."""
     trees, groups = reading.services, reading.groups
-    services = [_service(*trees[name], group, spec.groups[group]) for name, group in groups.items()]
-    routes = traefik_routes(services)
+    services = [_service(spec, *trees[name], group) for name, group in groups.items()]
+    routes = [_with_storable_users(reading, route) for route in traefik_routes(services)]
     for service in services:
         routes += [*caddy_routes(service), *nginx_proxy_routes(service)]
     manual = {g for g in groups.values() if reading.get(("groups", g, "ingress")) is not None}
@@ -61,10 +65,10 @@ def add_sites(reading: Reading, spec: JobSpec) -> JobSpec:
     return spec
 
 
-def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
+def _service(spec: JobSpec, path: str, tree: object, name: str) -> Service:
     """Collect what routes depend on. Malformed `deploy.labels` and `expose` entries are skipped."""
     assert isinstance(tree, dict), "the job is valid"
-    deploy, expose = tree.get("deploy"), tree.get("expose")
+    group, deploy, expose = spec.groups[name], tree.get("deploy"), tree.get("expose")
     written = deploy.get("labels") if isinstance(deploy, dict) else None
     pairs = list(written.items()) if isinstance(written, dict) else []
     if isinstance(written, list):
@@ -75,7 +79,7 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
         key = re.sub(r"\[[0-9]+\]$", "", label.strip().lower())
         text = (as_text(value) or "").strip()
         is_list = key in labels and key.endswith(
-            (".middlewares", ".entrypoints", ".sans", ".prefixes")
+            (".middlewares", ".entrypoints", ".sans", ".prefixes", ".users", ".sourcerange")
         )
         labels[key] = f"{labels[key]},{text}" if is_list else text
     ports = {port.target for port in group.ports.values() if port.protocol is Protocol.TCP}
@@ -84,6 +88,7 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
             ports.add(int(found[1]))
     in_deploy = any(key.lower().startswith(("traefik.", "caddy")) for key, _ in pairs)
     return Service(
+        project=spec.name,
         group=name,
         path=path,
         image=group.image,
@@ -91,8 +96,18 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
         labels_path=f"{path}.deploy.labels" if in_deploy else f"{path}.labels",
         env={key: text for key, text in group.env.items() if isinstance(text, str)},
         ports=tuple(sorted(ports)),
-        is_replicated=group.count > 1 or group.everywhere or group.autoscale is not None,
     )
+
+
+def _with_storable_users(reading: Reading, route: Route) -> Route:
+    """Return the route, with a guard if the users in its labels cannot be stored as a secret."""
+    guard = ""
+    for name, users in route.users.items():
+        if users and not reading.inputs.directory:
+            guard = "its users must be stored in a secret, which only `cube run FILE` does"
+        elif StoredRef(StoredKind.SECRET, name) in reading.to_store:
+            guard = f"its login needs the name of secret {name}"
+    return msgspec.structs.replace(route, guard=route.guard or guard)
 
 
 def _obstacle(
@@ -142,12 +157,14 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
         return spec
     original = copy.deepcopy(reading.job)
     refusal = ""
-    for name, port, is_tls in dict.fromkeys(choice.backend for choice in accepted):
+    for name, port, scheme in dict.fromkeys(choice.backend for choice in accepted):
         own = [choice for choice in accepted if choice.route.group == name]
         draft, origin = GroupDraft(reading, name), own[0].route.path
         draft.put("ingress", sorted({str(choice.match.site) for choice in own}), origin)
-        if is_tls:
-            draft.put("ingress_tls", True, origin)
+        if scheme != "http":
+            draft.put("ingress_tls" if scheme == "https" else "ingress_h2c", True, origin)
+        if cookies := [choice.route.sticky_cookie for choice in own if choice.route.sticky_cookie]:
+            draft.put("ingress_sticky_cookie", cookies[0], origin)
         if steps := _middlewares(own):
             draft.put("middlewares", steps, origin)
         existing = spec.groups[name].ports.get("http")
@@ -161,13 +178,26 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
             )
     try:
         if not refusal:
-            return parse_tree(reading.job)
+            return _with_users(reading, parse_tree(reading.job), accepted)
     except BadConfig as bad:
         refusal = f"the job would be invalid ({bad.errors[0].path}: {bad.errors[0].problem})"
     reading.job = original
     for choice in accepted:
         choice.refusal = refusal
     return spec
+
+
+def _with_users(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobSpec:
+    """Have the users of the logins stored. Return the job with the other secrets as external."""
+    external = set(spec.external)
+    for choice in accepted:
+        for name, users in choice.route.users.items():
+            ref = StoredRef(StoredKind.SECRET, name)
+            if users:
+                reading.to_store[ref] = ValueToStore(ref, users, choice.route.path)
+            else:
+                external.add(ref.key)
+    return msgspec.structs.replace(spec, external=tuple(sorted(external)))
 
 
 def _middlewares(choices: list[Choice]) -> list[dict[str, object]]:
@@ -199,14 +229,17 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         if refusal:
             _warn(reading, route, sites, refusal)
             continue
-        urls = ", ".join(f"https://{site}" for site in sites)
-        parts = [f"Cube serves {urls} from {port_name(route.port, route.is_tls)}"]
+        locked = {str(choice.match.site) for choice in found if choice.route.is_protected}
+        urls = ", ".join(f"https://{site}{' (protected)' * (site in locked)}" for site in sites)
+        parts = [f"Cube serves {urls} from {port_name(route.port, route.scheme)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):
             parts.append("a name that is not public gets a certificate from the cluster")
         if any(map(is_wildcard, sites)):
             parts.append("* stands for any one label")
         if any(choice.match.site.path for choice in found):
             parts.append("a path matches only whole segments")
+        files = {name for one in found for name, users in one.route.users.items() if not users}
+        parts += [f"secret {name} stands for the usersfile" for name in sorted(files)]
         parts += [route.remark, "x-cube: {ingress: []} turns this off"]
         reading.conversions.append(
             f"{reading.errors.at(route.path)}: {'; '.join(filter(None, parts))}"

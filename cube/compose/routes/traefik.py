@@ -7,6 +7,7 @@ from being converted, because it may restrict access.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -17,11 +18,12 @@ from cube.compose.routes.route import (
     Route,
     Service,
     by_name,
-    is_https,
+    scheme_of,
     scheme_problem,
     split_list,
     under,
 )
+from cube.compose.routes.traefik_access import access_remark, login_problem, named, users_in
 from cube.compose.routes.traefik_middlewares import (
     OWN_PROVIDER,
     TRUE,
@@ -32,6 +34,7 @@ from cube.compose.routes.traefik_middlewares import (
     translate,
 )
 from cube.compose.routes.traefik_rule import parse_rule, parse_v1_rule
+from cube.jobfile.keys import COOKIE
 from cube.model.network.ingress import is_wildcard
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
@@ -48,14 +51,24 @@ _ROUTER_OPTION = re.compile(
     re.DOTALL,
 )
 _SERVICE_OPTION = re.compile(
-    r"loadbalancer\.(server\.port=.*|server\.scheme=https?|passhostheader=true"
+    r"loadbalancer\.(server\.port=.*|server\.scheme=(https?|h2c)|passhostheader=true"
     r"|(healthcheck|responseforwarding|sticky)\b.*)"
 )
 _V1_OPTION = re.compile(
     r"(rule|entrypoints|priority|passhostheader|redirect\.permanent|headers\.sslredirect)=.*"
     r"|redirect\.entrypoint=https"
 )
+# Maps the options of Traefik 1 to those of later versions' middlewares.
+_V1_ACCESS = {
+    "whitelist.sourcerange": "ipwhitelist.sourcerange",
+    "auth.basic": "basicauth.users",
+    "auth.basic.users": "basicauth.users",
+    "auth.basic.usersfile": "basicauth.usersfile",
+    "auth.basic.removeheader": "basicauth.removeheader",
+}
 _V1_KEY = re.compile(r"traefik\.(?:([^.]+)\.)?frontend\.")
+
+_FALSE = ("false", "0", "f")
 
 _Options = dict[str, str]
 
@@ -118,7 +131,8 @@ def _routers(service: Service, middlewares: Definitions) -> Iterator[Route]:
         if not _is_secure(options):
             entry_points = _entry_points(options)
             is_http = bool(entry_points) and all(map(_HTTP.fullmatch, entry_points))
-            is_plain = not route.guard and (is_http or not route.middlewares)
+            is_open = not (route.guard or route.is_protected)
+            is_plain = is_open and (is_http or not route.middlewares)
             if is_plain and _redirects(options, middlewares):
                 continue
             if route.matches and (is_http or not route.may_restrict):
@@ -169,10 +183,11 @@ def _redirects(options: _Options, middlewares: Definitions) -> bool:
 def _router(service: Service, options: _Options, middlewares: Definitions) -> Route:
     guard = _entry_point_guard(options)
     names = _used_middlewares(options)
-    steps = translate(expand(names, middlewares))
+    used = expand(names, middlewares)
+    steps = translate(used)
     if steps is None:
-        lacking = (n for n in names if translate(expand([n], middlewares)) is None)
-        guard = f"Cube does not implement the middleware {shown(next(lacking, names[0]))}"
+        lacking = next((n for n in names if translate(expand([n], middlewares)) is None), names[0])
+        guard = _unusable(f"the middleware {shown(lacking)}", expand([lacking], middlewares))
     elif unknown := _unknown(options, _ROUTER_OPTION):
         guard = f"Cube does not implement the router option {unknown}"
     elif _has_service_middleware(service):
@@ -187,10 +202,31 @@ def _router(service: Service, options: _Options, middlewares: Definitions) -> Ro
         _priority(options),
         guard,
         problem if rule else "a router has no rule",
-        _port_remark(service, port),
-        is_https(backend.get("loadbalancer.server.scheme")),
+        "; ".join(filter(None, (_port_remark(service, port), access_remark(used)))),
+        scheme_of(backend.get("loadbalancer.server.scheme")),
         steps or (),
+        _sticky_cookie(service, under(backend, "loadbalancer.sticky")),
+        users_in(used),
     )
+
+
+def _unusable(what: str, used: list[_Options]) -> str:
+    """Return the guard for middlewares that cannot be translated."""
+    problem = next(filter(None, map(login_problem, used)), "")
+    return f"Cube cannot use {what}: {problem}" if problem else f"Cube does not implement {what}"
+
+
+def _sticky_cookie(service: Service, options: _Options) -> str:
+    """Return the name of the cookie that these options ask for, or "" if they ask for none.
+
+    A service's default name differs from that of others, because they may share a host.
+    """
+    switches = [options[key] for key in ("", ".cookie") if key in options]
+    if not options or any(switch.lower() in _FALSE for switch in switches):
+        return ""
+    name = options.get(".cookie.name") or options.get(".cookiename", "")
+    default = f"cube_{zlib.crc32(f'{service.project}.{service.group}'.encode()):08x}"
+    return name if name and COOKIE.fullmatch(name) else default
 
 
 def _port_remark(service: Service, written: str | None) -> str:
@@ -233,13 +269,11 @@ def _backend(service: Service, router: _Options) -> tuple[_Options, str]:
     scheme = options.get("loadbalancer.server.scheme")
     if problem := scheme_problem(scheme):
         return {}, problem
-    if is_https(scheme):
+    if scheme_of(scheme) == "https":
         # A transport is how Traefik is told to accept the service's certificate, as sites do.
         options.pop("loadbalancer.serverstransport", None)
     if unknown := _unknown(options, _SERVICE_OPTION):
         return options, f"Cube does not implement the option {unknown}"
-    if service.is_replicated and under(options, "loadbalancer.sticky"):
-        return options, "sites have no sticky sessions"
     return options, ""
 
 
@@ -252,11 +286,19 @@ def _frontends(service: Service) -> Iterator[Route]:
         if "rule" not in options:
             continue
         guard = _entry_point_guard(options)
-        if unknown := _unknown(options, _V1_OPTION):
+        access = {new: options.pop(old) for old, new in _V1_ACCESS.items() if old in options}
+        name = f"{service.group}.frontend{f'-{segment}' if segment else ''}"
+        kinds = by_name(access, "")
+        used = [
+            named({f"{kind}.{key}": text for key, text in own.items()}, service.project, name)
+            for kind, own in kinds.items()
+        ]
+        if (steps := translate(used)) is None:
+            guard = _unusable(f"the frontend's {' or '.join(kinds)}", used)
+        elif unknown := _unknown(options, _V1_OPTION):
             guard = f"Cube does not implement the frontend option {unknown}"
-        problem = scheme_problem(labels.get("protocol"))
-        if service.is_replicated and under(labels, "backend.loadbalancer.stick"):
-            problem = "sites have no sticky sessions"
+        balancer = under(labels, "backend.loadbalancer.")
+        sticky = under(balancer, "stickiness") or under(balancer, "sticky")
         yield Route(
             service.group,
             service.labels_path,
@@ -264,9 +306,14 @@ def _frontends(service: Service) -> Iterator[Route]:
             service.lowest_port(labels.get("port")),
             _priority(options),
             guard,
-            problem,
-            _port_remark(service, labels.get("port")),
-            is_https(labels.get("protocol")),
+            scheme_problem(labels.get("protocol")),
+            "; ".join(
+                filter(None, (_port_remark(service, labels.get("port")), access_remark(used)))
+            ),
+            scheme_of(labels.get("protocol")),
+            steps or (),
+            _sticky_cookie(service, sticky),
+            users_in(used),
         )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from cube.compose.routes.route import Service, by_name, split_list, under
+from cube.compose.routes.traefik_access import KNOWN, Options, access_tree, named
 from cube.jobfile.middlewares import read_middleware
 from cube.model.middlewares import MIDDLEWARES_MAX, Middleware
 from cube.model.parsing.tree_reader import Errors, Table
@@ -45,10 +46,9 @@ _KNOWN = re.compile(
     r"compress|stripprefix\.prefixes|redirectregex\.(regex|replacement|permanent)"
     r"|headers\.(custom(request|response)headers\..+|stsseconds|"
     + "|".join([*_HEADER_FLAGS, *_HEADER_VALUES, *_STS_FLAGS])
-    + ")"
+    + f")|{KNOWN}"
 )
 
-Options = dict[str, str]
 Definitions = dict[str, Options]  # by name; an unusable definition is empty
 
 
@@ -57,7 +57,8 @@ def definitions_in(services: Sequence[Service]) -> Definitions:
     found: Definitions = {}
     for service in services:
         for name, options in by_name(service.labels, "traefik.http.middlewares.").items():
-            found[name] = options if found.get(name, options) == options else {}
+            own = named(options, service.project, name)
+            found[name] = own if found.get(name, own) == own else {}
     return found
 
 
@@ -105,12 +106,13 @@ def _tree(written: Options) -> dict[str, Any] | None:
         return None
     if kinds == {"redirectregex"} and not options.get("redirectregex.regex"):
         return None
-    return {
+    removed = {"authorization": ""} if _is_true(options, "basicauth.removeheader") else {}
+    return access_tree(options) | {
         "redirect_from": options.get("redirectregex.regex") or None,
         "redirect_to": options.get("redirectregex.replacement") or None,
         "redirect_permanent": _is_true(options, "redirectregex.permanent"),
         "strip_prefixes": split_list(options.get("stripprefix.prefixes", "")),
-        "request_headers": under(headers, "customrequestheaders."),
+        "request_headers": under(headers, "customrequestheaders.") | removed,
         "response_headers": _security_headers(headers, sts_seconds)
         | under(headers, "customresponseheaders."),
         "compress": _is_true(options, "compress"),

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
+from cube.compose.routes.route import USERS_FILE
 from cube.model.job import GroupSpec, JobSpec, PortSpec
-from cube.model.levels import LEVEL, WILDCARDS_LEVEL
+from cube.model.levels import ACCESS_LEVEL, LEVEL, WILDCARDS_LEVEL
+from cube.model.middlewares import login_secrets
 from cube.model.network.ingress import SiteName, is_wildcard, site_name, sites_of, wildcard_of
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.stored_values import StoredKind, StoredRef
 
 Sites = Mapping[str, str]  # maps sites to reasons, or to job names
 
@@ -27,11 +30,31 @@ class SiteRights(msgspec.Struct, frozen=True):
     grants: App = App()
     level: int = LEVEL
     dashboard_site: str = ""
+    stored: Container[str] = ()  # the keys of the cluster's secrets and configs
 
     def refusals(self, spec: JobSpec) -> dict[str, str]:
         """Map each of the job's sites that it cannot have to the reason."""
-        sites = (site for group in spec.groups.values() for site in group.ingress)
-        return {site: why for site in sites if (why := self.refusal(spec.name, site))}
+        return {
+            site: why
+            for group in spec.groups.values()
+            for site in group.ingress
+            if (why := self.refusal(spec.name, site) or self._lack(group, site))
+        }
+
+    def _lack(self, group: GroupSpec, site: str) -> str:
+        """Describe what the cluster lacks to serve the site as the group asks, or return ""."""
+        steps = [step for step in group.middlewares if step.applies_to(site)]
+        is_new = group.ingress_h2c or (group.ingress_sticky_cookie and group.is_replicated)
+        if self.level < ACCESS_LEVEL and (is_new or any(s.allow or s.basic_auth for s in steps)):
+            return (
+                "logins, allow lists, h2c and sticky sessions are available once the cluster's "
+                "upgrade is complete"
+            )
+        for name in login_secrets(steps):
+            key = StoredRef(StoredKind.SECRET, name).key
+            if name.endswith(USERS_FILE) and key not in self.stored:
+                return f"store its usersfile with `cube secret set {name} FILE`, and try again"
+        return ""
 
     def refusal(self, job: str, site: str) -> str:
         """Return the reason why the job cannot have the site, or ""."""
@@ -111,5 +134,12 @@ def _without(group: GroupSpec, removed: Sites) -> GroupSpec:
         if name != "http" or name in checked or port != PortSpec(target=port.target)
     }
     return replace(
-        group, ingress=(), ingress_image_port=False, ingress_tls=False, middlewares=(), ports=ports
+        group,
+        ingress=(),
+        ingress_image_port=False,
+        ingress_tls=False,
+        ingress_h2c=False,
+        ingress_sticky_cookie="",
+        middlewares=(),
+        ports=ports,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import NamedTuple
 
 import msgspec
@@ -116,6 +117,20 @@ def sites_of(spec: JobSpec) -> dict[SiteName, str]:
         for text in spec.groups[name].ingress:
             groups_by_site.setdefault(site_name(text), name)
     return groups_by_site
+
+
+def covering_site(sites: Container[SiteName], place: SiteName) -> SiteName | None:
+    """Return the site with the longest path that contains `place`, if there is one.
+
+    An exact name takes precedence over a wildcard, whatever their paths.
+    """
+    for host in (place.host, wildcard_of(place.host)):
+        site = SiteName(host, place.path)
+        while site.path and site not in sites:
+            site = SiteName(host, site.path.rpartition("/")[0])
+        if site in sites:
+            return site
+    return None
 
 
 def site_port(group: GroupSpec) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
+from cube.model.middlewares import login_secrets
 from cube.model.network.dns import DNS_SECRET
 from cube.model.storage.repository import BACKUP_SECRETS
 
@@ -83,15 +84,15 @@ def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
 def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:
     """Return the secrets and configs that the job uses, as a sorted mapping.
 
-    The value is True if the item is given to tasks, and False if it is used only as a registry
-    login.
+    The value is True if the item is given to tasks, and False if it is used only to log in to a
+    registry or a site.
     """
     refs: dict[StoredRef, bool] = {}
     for group in spec.groups.values():
         for ref in refs_in_tasks(group):
             refs[ref] = True
-        if group.docker.registry_secret:
-            _ = refs.setdefault(StoredRef(StoredKind.SECRET, group.docker.registry_secret), False)
+        for name in filter(None, [group.docker.registry_secret, *login_secrets(group.middlewares)]):
+            _ = refs.setdefault(StoredRef(StoredKind.SECRET, name), False)
     return dict(sorted(refs.items()))
 
 

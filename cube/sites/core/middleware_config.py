@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from cube.model.middlewares import Middleware
-
-Handler = dict[str, object]
+from cube.model.security.logins import Users
+from cube.sites.core.access_config import USER_NAME, Handler, guard_handlers
 
 AMBIGUOUS_PATH: Handler = {
     "handler": "static_response",
@@ -48,9 +48,11 @@ _COMPRESS: Handler = {
 }
 
 
-def handlers(steps: Sequence[Middleware]) -> Iterator[Handler]:
+def handlers(steps: Sequence[Middleware], users: Mapping[str, Users]) -> Iterator[Handler]:
     """Yield the handlers that precede the site's `reverse_proxy` handler."""
     for number, step in enumerate(steps):
+        if step.guard:
+            yield from guard_handlers(step.guard, users)
         if step.redirect_from:
             yield _redirect(step)
         if step.strip_prefixes:
@@ -81,10 +83,16 @@ def proxy_headers(steps: Sequence[Middleware], *, is_tls: bool) -> dict[str, obj
     # Caddy 2.11 would otherwise send the address of an HTTPS upstream as the host.
     host = {"host": "{http.request.hostport}"} if is_tls else {}
     changes = {
-        "request": _changes([host, *(step.request_headers for step in steps)]),
+        "request": _changes([host, *map(_request_headers, steps)]),
         "response": _changes([step.response_headers for step in reversed(steps)]),
     }
     return {side: change for side, change in changes.items() if change}
+
+
+def _request_headers(step: Middleware) -> dict[str, str]:
+    """Return the step's headers, with the user's name, which a client could list in Connection."""
+    name = step.basic_auth and step.basic_auth.user_header
+    return ({name: USER_NAME} if name else {}) | step.request_headers
 
 
 def _changes(tables: Sequence[Mapping[str, str]]) -> dict[str, object]:

@@ -10,8 +10,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from cube.sites.core.access_config import Handler
 from cube.sites.core.host_config import any_host
-from cube.sites.core.middleware_config import AMBIGUOUS_PATH, Handler
+from cube.sites.core.middleware_config import AMBIGUOUS_PATH
 
 # Caddy's matchers do not see the path as it was written, unless it is copied to a header.
 _HEADER = "Cube-Target"
@@ -31,6 +32,20 @@ def path_matcher(path: str) -> dict[str, object]:
     Unlike Caddy's `path` matcher, it is case-sensitive.
     """
     return {"path_regexp": {"pattern": rf"^{re.escape(path)}([/;\\]|$)"}}
+
+
+def lookalike_matcher(path: str) -> dict[str, object]:
+    """Return the matcher for the paths that a service could take for `path`, or for one below it.
+
+    For `/admin`, these include `/ADMIN`, `/admin.php`, `/;a/admin` and `/%2561dmin`.
+    """
+
+    def spellings(char: str) -> str:
+        if char == "/":
+            return rf"({_SLASH}|\s|;[^/]*)+"
+        return f"({re.escape(char)}|%(25)*({ord(char.lower()):x}|{ord(char.upper()):x}))"
+
+    return {"path_regexp": {"pattern": f"(?i)^{''.join(map(spellings, path))}"}}
 
 
 def spelling_check(path: str) -> list[Handler]:

@@ -10,7 +10,7 @@ follow the service's address within a second when tasks come and go, even while 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import immutables
 import msgspec
@@ -19,7 +19,7 @@ from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
 from cube.model.exposure import newest_group
 from cube.model.ids import JobId, NodeId
-from cube.model.middlewares import Middleware
+from cube.model.middlewares import Middleware, guards_of
 from cube.model.network.addressing import gateway, service_address, task_address
 from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
@@ -32,6 +32,7 @@ from cube.model.network.ingress import (
     INGRESS_JOB,
     SOCKET,
     SiteName,
+    covering_site,
     has_valid_punycode,
     is_wildcard,
     site_name,
@@ -41,13 +42,21 @@ from cube.model.network.ingress import (
 )
 from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
+from cube.model.security.logins import Users
 from cube.model.task import Task
+from cube.sites.core.access_config import client_routes, guard_handlers
 from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
 from cube.sites.core.dashboard_config import agent_hop
 from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
-from cube.sites.core.path_config import dot_segment_route, path_matcher, spelling_check
-from cube.sites.core.routing import JobRouter, Target, covering_site
+from cube.sites.core.path_config import (
+    dot_segment_route,
+    lookalike_matcher,
+    path_matcher,
+    spelling_check,
+)
+from cube.sites.core.routing import JobRouter, Target
+from cube.sites.core.sticky_config import ONLY_TASK, Sticky, sticky_handlers
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
@@ -59,6 +68,7 @@ _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # The requests that the proxy repeats if a reused connection turns out to be dead. Any other request
 # would fail, so it gets a new connection.
 _REPEATABLE = {"method": ["GET", "HEAD", "OPTIONS"], "header": {"Content-Length": None}}
+_UPGRADE = {"header": {"Upgrade": ["*"]}}
 # Traefik discards these headers of a client, so applications that were written for it trust them.
 # Caddy itself guards only X-Forwarded-For, -Host and -Proto.
 _PROXY_ONLY_HEADERS = tuple(
@@ -90,6 +100,8 @@ class Site(msgspec.Struct, frozen=True):
     middlewares: tuple[Middleware, ...] = ()
     excluded_hosts: tuple[str, ...] = ()  # the names that a wildcard leaves to others
     agent_cas: tuple[str, ...] | None = None  # for the dashboard, the CAs that verify the agent
+    is_h2c: bool = False  # whether the backends expect HTTP/2 without TLS
+    sticky: Sticky | None = None  # if set, its tasks are used instead of `upstreams`
 
 
 class Certificate(msgspec.Struct, frozen=True):
@@ -186,6 +198,8 @@ def _sites(
             route.is_tls,
             route.steps,
             excluded_hosts=excluded,
+            is_h2c=route.is_h2c,
+            sticky=_sticky(state, node, job, route.sticky_cookie, targets),
         )
 
 
@@ -214,6 +228,34 @@ def _upstreams(state: ClusterState, node: Node | None, job: Job, target: Target)
     Normally this is just the service's address. If that address is missing, or could lead to a task
     or port that must not serve the site, return the addresses of the healthy tasks that may.
     """
+    if address := _service_upstream(state, node, job, target):
+        return (address,)
+    found = {_task_upstream(state, node, task, own) for task, own in target.serving}
+    return tuple(sorted(found - {""}))
+
+
+def _sticky(
+    state: ClusterState, node: Node | None, job: Job, cookie: str, targets: list[Target]
+) -> Sticky | None:
+    """Return the tasks that visitors stay with, or None if there is no cookie or no task.
+
+    A single task is reached at the service's address. Replacing it then reloads no proxy, which
+    would fail the requests that are waiting for the new task.
+    """
+    if not cookie:
+        return None
+    service = _service_upstream(state, node, job, targets[0]) if len(targets) == 1 else ""
+    serving = [one for target in targets for one in target.serving]
+    serving.sort(key=lambda one: (one[0].fence, one[0].id))
+    found = [(task.id, _task_upstream(state, node, task, own)) for task, own in serving]
+    tasks = tuple((task, address) for task, address in found if address)
+    if service and (targets[0].live_count <= 1 or not tasks):
+        return Sticky(cookie, ((ONLY_TASK, service),))
+    return Sticky(cookie, tasks, service) if tasks else None
+
+
+def _service_upstream(state: ClusterState, node: Node | None, job: Job, target: Target) -> str:
+    """Return the service's address and port, or "" if the proxy cannot use them for the target."""
     is_in_mesh = node is not None and in_mesh(state.settings, node)
     name, port = target.group, target.port.service_number
     if uses_image_port(newest_group(job, name)):
@@ -221,9 +263,8 @@ def _upstreams(state: ClusterState, node: Node | None, job: Job, target: Target)
         ports = {task.image_port for task, _ in target.serving} or _image_ports(state, job, name)
         port = ports.pop() if len(ports) == 1 else 0
     if is_in_mesh and target.is_whole_group and port and (number := job.addresses.get(name, 0)):
-        return (f"{service_address(state.settings.network.range, number)}:{port}",)
-    found = {_task_upstream(state, node, task, own) for task, own in target.serving}
-    return tuple(sorted(found - {""}))
+        return f"{service_address(state.settings.network.range, number)}:{port}"
+    return ""
 
 
 def _image_ports(state: ClusterState, job: Job, name: str) -> set[int]:
@@ -257,16 +298,27 @@ def document(
     sites: Sequence[Site],
     certificates: Mapping[str, Certificate],
     trusted_proxies: Sequence[str] = (),
+    users: Mapping[str, Mapping[str, Users]] | None = None,
 ) -> dict[str, object]:
-    """Build the Caddy configuration for these sites. `certificates` is keyed by host name."""
+    """Build the Caddy configuration for these sites.
+
+    `certificates` is keyed by host name, and `users` by job and then by secret.
+    """
     hosts = list(dict.fromkeys(site.host for site in sites))
     routes = [_untrusted_client_route(trusted_proxies)]
+    if any(guard.allow for site in sites for guard in guards_of(site.middlewares)):
+        routes += client_routes(trusted_proxies)
     redirecting = {site.host for site in sites for step in site.middlewares if step.redirect_from}
     if redirecting:
         routes.append(long_url_route(sorted(redirecting)))
     if with_paths := redirecting | {site.host for site in sites if site.path}:
         routes.append(dot_segment_route(sorted(with_paths)))
-    routes += [_route(site, trusted_proxies) for site in sites]
+    places: dict[str, set[SiteName]] = {}
+    for site in sites:
+        places.setdefault(site.job, set()).add(SiteName(site.host, site.path.lower()))
+    for site in sites:
+        own = (users or {}).get(site.job, {})
+        routes += [_route(site, trusted_proxies, own), *_lookalikes(site, places[site.job], own)]
     routes.append(_NOT_FOUND_ROUTE)
     plain = [*decrypted_routes(trusted_proxies, routes), *_redirect(hosts), _NOT_FOUND_ROUTE]
     servers = {
@@ -351,9 +403,27 @@ def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]
     return route
 
 
-def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
+def _lookalikes(
+    site: Site, places: set[SiteName], users: Mapping[str, Users]
+) -> list[dict[str, object]]:
+    """Return the route that also guards the paths that resemble the site's, if it needs one.
+
+    Their requests go on to the site around it, which may lead to the same service. `places` holds
+    the sites of the same job, with their paths in lower case.
+    """
+    guards = guards_of(site.middlewares)
+    parent = SiteName(site.host, site.path.lower().rpartition("/")[0])
+    if not (guards and site.path and covering_site(places, parent)):
+        return []
+    match = host_matcher(site.host, site.excluded_hosts) | lookalike_matcher(site.path)
+    return [{"match": [match], "handle": [h for one in guards for h in guard_handlers(one, users)]}]
+
+
+def _route(
+    site: Site, trusted_proxies: Sequence[str], users: Mapping[str, Users]
+) -> dict[str, object]:
     match = host_matcher(site.host, site.excluded_hosts)
-    steps = list(handlers(site.middlewares))
+    steps = list(handlers(site.middlewares, users))
     if site.path:
         match |= path_matcher(site.path)
         steps = spelling_check(site.path) + steps
@@ -364,22 +434,36 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
     if site.agent_cas is not None:
         hop = agent_hop(site.agent_cas, DIAL_TIMEOUT)
         routes = [{"handle": [_proxy(site, trusted_proxies, is_pooled=False) | hop]}]
+    if site.sticky:
+        steps += sticky_handlers(site.sticky, _expiring)
+    if site.is_h2c:
+        # Caddy 2.6 never closes an h2c connection, so it would leak one for each expired pool.
+        # As in Traefik, WebSockets still use HTTP/1.1.
+        http1 = msgspec.structs.replace(site, is_h2c=False)
+        first = {"match": [_UPGRADE], "handle": [_proxy(http1, trusted_proxies, is_pooled=False)]}
+    else:
+        first = {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]}
+    routes = [first, {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]}]
     proxies = {"handler": "subroute", "routes": routes}
     return {"match": [match], "handle": [*steps, proxies], "terminal": True}
 
 
 def _proxy(site: Site, trusted_proxies: Sequence[str], *, is_pooled: bool) -> dict[str, object]:
-    addresses = map(_expiring, site.upstreams) if is_pooled else site.upstreams
+    addresses: Iterable[str] = map(_expiring, site.upstreams) if is_pooled else site.upstreams
+    balancing: dict[str, object] = {"try_duration": TRY_FOR, "try_interval": TRY_EVERY}
+    if site.sticky:
+        addresses, balancing["selection_policy"] = site.sticky.upstreams, site.sticky.policy
     proxy: dict[str, object] = {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in addresses],
-        "load_balancing": {"try_duration": TRY_FOR, "try_interval": TRY_EVERY},
+        "load_balancing": balancing,
         "transport": {
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,
             "keep_alive": _POOL if is_pooled else {"enabled": False},
             # Tasks are reached by address, so their certificates cannot be verified.
             **({"tls": {"insecure_skip_verify": True}} if site.is_tls else {}),
+            **({"versions": ["h2c", "2"]} if site.is_h2c else {}),
         },
     }
     if headers := proxy_headers(site.middlewares, is_tls=site.is_tls):

@@ -4,19 +4,28 @@ A task gets a request only in the form that its own version would have given it.
 versions may disagree about that form, and the proxy can apply only one to a URL. It applies the one
 that most healthy tasks expect, so that neither a canary nor the last old task gets all the load.
 A group that has lost a URL to another group serves it only while the other has no healthy task.
+
+A request must pass the logins and allow lists of both the task's version and the newest version.
+Adding one therefore takes effect at once, and removing one exposes no task that relies on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.exposure import newest_group, openings, serving_port
 from cube.model.job import GroupSpec, PortSpec
 from cube.model.lifecycle import Desired
-from cube.model.middlewares import Middleware
-from cube.model.network.ingress import SiteName, is_wildcard, site_port, sites_of, wildcard_of
+from cube.model.middlewares import Middleware, guards_of
+from cube.model.network.ingress import (
+    SiteName,
+    covering_site,
+    is_wildcard,
+    site_port,
+    sites_of,
+    wildcard_of,
+)
 from cube.model.task import Task
 from cube.network.core.job_plan import is_behind_proxy, replaced_version
 
@@ -30,6 +39,8 @@ class Route(NamedTuple):
     port_name: str
     steps: tuple[Middleware, ...]
     is_tls: bool
+    is_h2c: bool
+    sticky_cookie: str
 
     @property
     def form(self) -> tuple[object, ...]:
@@ -38,33 +49,31 @@ class Route(NamedTuple):
             (step.redirect_from, step.strip_prefixes, tuple(step.request_headers.items()))
             for step in self.steps
         ]
-        return self.is_tls, *filter(any, changes)
+        return self.is_tls, self.is_h2c, frozenset(guards_of(self.steps)), *filter(any, changes)
+
+    def guarded_like(self, newest: Route) -> Route:
+        """Return this route, preceded by those guards of `newest` that it lacks."""
+        own = guards_of(self.steps)
+        added = [
+            Middleware(allow=guard.allow, basic_auth=guard.login)
+            for guard in guards_of(newest.steps)
+            if guard not in own
+        ]
+        return self._replace(steps=(*added, *self.steps))
 
 
 class Target(NamedTuple):
     """The tasks of one group that serve a URL, each with the name of its port.
 
     `is_whole_group` means that every present or future task of the group may serve it on `port`.
+    `live_count` includes the tasks that are not serving yet.
     """
 
     group: str
     port: PortSpec
     serving: list[tuple[Task, str]]
     is_whole_group: bool
-
-
-def covering_site(sites: Container[SiteName], place: SiteName) -> SiteName | None:
-    """Return the site with the longest path that contains `place`, if there is one.
-
-    An exact name takes precedence over a wildcard, whatever their paths.
-    """
-    for host in (place.host, wildcard_of(place.host)):
-        site = SiteName(host, place.path)
-        while site.path and site not in sites:
-            site = SiteName(host, site.path.rpartition("/")[0])
-        if site in sites:
-            return site
-    return None
+    live_count: int
 
 
 class JobRouter:
@@ -104,6 +113,7 @@ class JobRouter:
         """Return the route and the targets for `place`, which the newest version must expose."""
         routes = self._routes(place)
         newest = routes[0]
+        routes = [route.guarded_like(newest) for route in routes]
         alike: dict[tuple[bool, tuple[object, ...]], list[Route]] = {}
         for route in routes:
             is_renamed = route.group not in self._job.spec.groups and route.site == newest.site
@@ -126,8 +136,8 @@ class JobRouter:
                 name, group = sites[site], groups[sites[site]]
                 steps = tuple(step for step in group.middlewares if step.applies_to(str(site)))
                 if is_behind_proxy(self._job, name):
-                    port_name = site_port(group)
-                    found.append(Route(version, site, name, port_name, steps, group.ingress_tls))
+                    options = (group.ingress_tls, group.ingress_h2c, group.ingress_sticky_cookie)
+                    found.append(Route(version, site, name, site_port(group), steps, *options))
             elif port_name := self._public_port(groups.get(found[0].group), found[0]):
                 found.append(found[0]._replace(version=version, port_name=port_name))
         return found
@@ -160,4 +170,5 @@ class JobRouter:
         able = [task for task in tasks if task.serving and task.desired is Desired.RUN]
         able = able or [task for task in tasks if task.may_serve_last]
         serving = [(task, ports[task.version]) for task in able if task.version in ports]
-        return Target(name, group.ports.get(site_port(group), PortSpec()), serving, is_whole_group)
+        port = group.ports.get(site_port(group), PortSpec())
+        return Target(name, port, serving, is_whole_group, sum(task.live for task in tasks))

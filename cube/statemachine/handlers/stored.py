@@ -1,9 +1,9 @@
 """Store versions of secrets and configs, and track which ones each job version uses.
 
 `JobVersion.uses` maps each secret or config to one of its versions. Version 0 means that the value
-is looked up when needed. It is used for registry logins, and for all secrets and configs of a cron
-job, because each run records its own versions. Storing a new value never changes an existing job
-version, so a rollback restores the old values too.
+is looked up when needed. It is used for the logins of registries and sites, and for all secrets and
+configs of a cron job, because each run records its own versions. Storing a new value never changes
+an existing job version, so a rollback restores the old values too.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ cron.schedule = "0 0 * * *"
 [groups.web]
 image = "nginx"
 ports.http.target = 80
+ingress_h2c = true
 depends_on = ["stock/api"]
 depends_on_started = ["stock/api"]
 docker.new_privileges = true
@@ -60,7 +61,8 @@ ingress = "a.org"
 ingress_image_port = true
 ingress_tls = true
 endpoint_mode = "dnsrr"
-middlewares = [{ compress = true }]
+ingress_sticky_cookie = "a"
+middlewares = [{ compress = true, allow = ["10.0.0.1"], basic_auth.secret = "a" }]
 [volumes.data]
 move = false
 """
@@ -75,7 +77,10 @@ def keys_of_the_model(tree: dict[str, object], path: str = "") -> Iterator[tuple
         name = "X" if path in USER_NAMED else key
         inner = f"{path}.{name}" if path else name
         for item in value if isinstance(value, list) else [value]:
-            if isinstance(item, dict) and key != "keep":  # `keep` is documented as one key
+            if isinstance(item, dict) and key not in (
+                "keep",
+                "basic_auth",
+            ):  # documented as one key
                 below = f"{inner}[]" if isinstance(value, list) else inner
                 yield from keys_of_the_model(item, below)
 

@@ -20,7 +20,7 @@ from cube.model.deployment import DeploymentAction, DeploymentStatus, Deployment
 from cube.model.events import ConfigEvent
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage, digest_of
-from cube.model.middlewares import Middleware
+from cube.model.middlewares import BasicAuth, Middleware
 from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.model.security.apps import AppAction, ChangeApp, has_prefix
@@ -43,12 +43,13 @@ FIELDS: dict[Any, tuple[str, str]] = {
         standby_ms max_loss_ms failover_after_ms""",
     ),
     s.GroupSpec: (
-        "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
+        "driver image env depends_on ports mounts docker networks ingress env_services user ulimits "
+        "middlewares",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms time_limit_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
-        network_aliases endpoint_mode links templates ingress_image_port ingress_tls middlewares autoscale
-        disposable""",
+        network_aliases endpoint_mode links templates ingress_image_port ingress_tls autoscale disposable
+        ingress_h2c ingress_sticky_cookie""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
@@ -68,10 +69,11 @@ FIELDS: dict[Any, tuple[str, str]] = {
         unhealthy_after on_failure""",
     ),
     Autoscale: ("", "min max cpu_permille scale_down_after_ms"),
+    BasicAuth: ("secret", "user_header"),
     Middleware: (
-        "",
+        "basic_auth",
         """sites redirect_from redirect_to redirect_permanent strip_prefixes request_headers
-        response_headers compress""",
+        response_headers compress allow""",
     ),
     s.Hook: ("privileged", "command user working_dir env"),
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),

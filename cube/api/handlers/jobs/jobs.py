@@ -24,7 +24,7 @@ from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem
 from cube.api.explanations import with_hidden_obstacles, without_promises
 from cube.api.handlers import images
-from cube.api.handlers.jobs import platforms, tags
+from cube.api.handlers.jobs import logins, platforms, tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.handlers.storage.adoption import find_compose_data, take_over
 from cube.api.lookup import find_job, shown
@@ -39,7 +39,7 @@ from cube.compose.terms import Advice
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
-from cube.model import commands, exposure
+from cube.model import commands, exposure, protection
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
@@ -182,6 +182,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         platforms=offered,
     )
     with advising(advice):
+        logins.check_job(call, spec)
         taken = await take_over(call, await find_compose_data(call, spec, project), body)
         proposed = await call.propose(body, data)
     return _changed(call, spec.name, proposed, (*notes, *map(advice, resolved.notes), *taken))
@@ -286,7 +287,8 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
     may_share = is_operator(state.trust, call.actor)
     grants, dashboard = state.apps.get(app, App()), state.settings.ingress.dashboard_site
-    return SiteRights(owners, may_share, app, grants, state.level, dashboard).refusals(spec)
+    rights = SiteRights(owners, may_share, app, grants, state.level, dashboard, call.state.stored)
+    return rights.refusals(spec)
 
 
 def _composed(kind: str, data: bytes, project: str) -> Composed:
@@ -315,6 +317,8 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
     spec = spec_for_level(spec, state.level)
     advice = render.advice_for(spec, COMPOSE if project else _format(call))
     found = (
+        *exposure.bypasses(spec),
+        *protection.stale_proxies(state, spec),
         *warnings(spec),
         *dependencies.warnings(state, spec),
         *ports.warnings(state, spec),
@@ -449,6 +453,7 @@ async def explain_job(call: Call) -> Reply[WhyView]:
     async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.why(call.state, job.name)
         found = await asyncio.to_thread(with_hidden_obstacles, call, job.name, found)
+    found = [*found, *logins.explain_logins(call, job.spec)]
     if not call.api.cluster.log_status().quorum:
         found = without_promises(found)
     advice = render.advice_for(job.spec, job.versions[-1].format)

@@ -63,7 +63,7 @@ PUBLIC = {
     "JobSpec": "name groups volumes external",
     "CronSpec": "schedule timezone",
     "GroupSpec": """image user working_dir stop_signal depends_on depends_on_started ports aliases
-        networks ingress env_services network_aliases links""",
+        networks ingress env_services network_aliases links ingress_sticky_cookie""",
     "SecretRef": "secret",
     "PortSpec": "address",
     "MountSpec": "target source copy_to fs_type options options_secret subpath",
@@ -76,7 +76,8 @@ PUBLIC = {
     "Placement": "spread_over",
     "Constraint": "attribute value",
     "Affinity": "attribute value",
-    "Middleware": "sites strip_prefixes",
+    "Middleware": "sites strip_prefixes allow",
+    "BasicAuth": "secret user_header",
 }
 MARKER = re.compile(r"MARK-[\w.]+")
 APP_VIEWER = "000000aa"
