@@ -17,6 +17,7 @@ from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
 from cube.sites.lookup_loop import LookupLoop
 from cube.sites.proxy_job_loop import keep_ingress
+from cube.sites.record_loop import RecordLoop
 from cube.sites.site_loop import SiteLoop
 
 
@@ -65,12 +66,14 @@ class NodeSites:
             return status.term if status.leads else None
 
         lookups = LookupLoop(base.feed, lambda: term() is not None, propose, resolve, base.clock)
+        records = RecordLoop(base.feed, propose, base.dns, base.clock)
         return {
             "proxy": self.loop.run(),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),
             "lookups": node.supervisor.keep_running("lookups", lookups.run),
+            "dns": node.supervisor.keep_running("dns", lambda: records.run(term)),
             "acme": node.supervisor.keep_running(
                 "certificates", lambda: keep_certificates(means, term)
             ),

@@ -42,6 +42,7 @@ from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.record_status import has_troubled_name, record_findings
 
 # jobs whose empty slots are explained; each explanation examines every node
 EXPLAINED_JOBS_MAX = 10
@@ -61,6 +62,7 @@ Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
+_NOTES = (FindingCode.WARNING, FindingCode.DNS_FOREIGN)  # shown even if they are expected
 _NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum, and no volume can fail over"
 
 
@@ -77,6 +79,7 @@ def findings(
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
         *site_findings(state),
+        *record_findings(state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
     ]
@@ -113,7 +116,7 @@ def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding
         # This may be a choice, so it is announced once but shown only as a note.
         replace(one, is_expected=True) if one.code is FindingCode.SITE_ON_ONE_NODE else one
         for one in found
-        if not one.is_expected or one.code is FindingCode.WARNING
+        if not one.is_expected or one.code in _NOTES
     ]
     if lost_quorum is None:
         return list(found)
@@ -156,6 +159,8 @@ def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:
         ):
             records = records_named(state, finding.subject.partition("@")[0])
             return any(record.job == job.name for record in records)
+        case FindingCode.DNS_FAILED | FindingCode.DNS_FOREIGN:
+            return has_troubled_name(state, job, finding.code)
         case FindingCode.CERTIFICATE:
             return finding.name == job.name
         case _:

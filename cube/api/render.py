@@ -23,6 +23,7 @@ from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
 from cube.model.job import JobSpec
 from cube.model.network.addressing import NetworkSettings, node_network
+from cube.model.network.published import is_published
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
 from cube.model.views.cluster import (
@@ -216,6 +217,8 @@ def node_view(
         engine_down_at=rfc3339(node.engine_down_at_ms) if node.engine_down_at_ms else None,
         eligible=node.eligible,
         draining=node.drain_deadline_ms is not None,
+        in_dns=is_published(state, node),
+        dns_wait=max(0, node.dns_until_ms - now_ms) / 1000,
         role=role_of(node, status),
         version=node.facts.version,
         labels=node.all_labels(),

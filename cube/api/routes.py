@@ -14,6 +14,7 @@ from cube.api.handlers import (
     apps,
     book,
     dashboard,
+    dns,
     events,
     forecast,
     images,
@@ -328,6 +329,13 @@ _TRUST = (
     ),
 )  # fmt: skip
 
+_DNS = (
+    _route("GET", "/v1/dns", _VIEWER, _PAGE, dns.list_dns_names),
+    _route(
+        "POST", "/v1/dns/take-over", _OPERATOR, _WRITE, dns.take_over_records, body=dns.TakeOverBody
+    ),
+)
+
 _NOTIFICATIONS = (
     _route("GET", "/v1/attention", _VIEWER, _READ, notifications.show_attention, "job"),
     _route("GET", "/v1/notifications", _OPERATOR, _PAGE, notifications.list_targets),
@@ -447,6 +455,7 @@ ROUTES: tuple[Route, ...] = (
     *_NODES,
     *_VOLUME_DATA,
     *_TRUST,
+    *_DNS,
     *_NOTIFICATIONS,
     *_STORED,
     *_IMAGES,

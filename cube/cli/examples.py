@@ -271,6 +271,9 @@ EXAMPLES: dict[str, str] = {
         """,
     "config versions": "cube config versions app.toml",
     "config rm": "cube config rm app.toml",
+    "dns": "cube dns ls",
+    "dns ls": "cube dns ls",
+    "dns take-over": "cube dns take-over shop.example.com",
     "notify": "cube notify ls",
     "notify add": """
         cube notify add phone ntfys://ntfy.sh/shop-7f3a9c

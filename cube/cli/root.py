@@ -44,6 +44,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "rebalance": ("jobs.rebalance", "Move tasks to better nodes."),
     "task": ("tasks.task", "Tasks: show, restart, stop, signal."),
     "service": ("service", "Services: ls, resolve."),
+    "dns": ("dns", "DNS records of sites: ls, take-over."),
     "events": ("events", "Show recent events; with -f, follow new ones."),
     "notify": ("notify", "Messages about problems: add, ls, test, rm."),
     "raft": ("cluster.raft", "The replicated log: members, transfer, snapshot."),

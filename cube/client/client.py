@@ -15,6 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from cube.client.base import JSON, TOML, given
+from cube.client.dns import DnsClient
 from cube.client.errors import ApiProblem
 from cube.client.logs import read_log_lines
 from cube.client.notifications import NotificationClient
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
     from cube.model.sessions import ExecOrder
 
 
-class Client(NotificationClient, VolumeClient):
+class Client(DnsClient, NotificationClient, VolumeClient):
     # Cluster operations
 
     def status(self) -> StatusView:

@@ -32,6 +32,7 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
+from cube.model.network.dns import DnsName
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Lookup
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
@@ -175,6 +176,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # When the node's Docker Engine stopped responding, or 0 if it responds or never has. Set by
     # apply(); `facts.drivers` has the reason.
     engine_down_at_ms: int = 0
+    # Until when DNS may send visitors here although the node's address is leaving the records, or 0
+    # if it has not left them. A drain keeps the proxy running until then. Set by apply().
+    dns_until_ms: int = 0
 
     def label(self, key: str) -> str | None:
         return self.labels.get(key, self.facts.labels.get(key))
@@ -460,6 +464,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     acme_challenges: Map[str, Challenge] = Map()
     # the sites' host names that lead to the cluster's own addresses
     lookups: Map[str, Lookup] = Map()
+    dns_names: dict[str, DnsName] = {}  # the DNS records of sites, keyed and sorted by host name
     # the cluster's own image repositories, keyed by name
     repositories: Map[str, Repository] = Map()
     # the addresses that slots keep, keyed by node number and then by task number

@@ -25,6 +25,7 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
     # ca_rotation_reseal | ca_rotation_certify | ca_rotation_due | ca_rotated | image_pushed |
     # image_removed | time_corrected | repository_check_done | repository_check_failed |
     # notify_added | notify_removed |
+    # dns_changed | dns_taken_over |
     # volume_KIND_STEP, such as volume_move_done (see model.storage.operations)
     kind: str
     name: str = ""
@@ -40,7 +41,7 @@ class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
 
     node_id: NodeId
     node: str
-    # registered | facts | state_copy | status | eligibility | drain | labels | removed
+    # registered | facts | state_copy | status | eligibility | drain | dns | labels | removed
     kind: str
     status: NodeStatus
     reason: str = ""

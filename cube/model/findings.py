@@ -40,6 +40,8 @@ class FindingCode(enum.StrEnum):
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
+    DNS_FAILED = "dns_failed"  # the zone; `name` lists the first of `number` host names
+    DNS_FOREIGN = "dns_foreign"  # the same, with `name` as a command's arguments
     CERTIFICATE = "certificate"  # the host name
     WARNING = "warning"  # the Topic, or the `problem` of a finding that it stands in for
     AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version
@@ -215,6 +217,13 @@ def describe(finding: Finding) -> Description:
             return Description(
                 f"{finding.name} {verb} to {_SITE_TARGETS[finding.code]}", detail, *job
             )
+        case FindingCode.DNS_FAILED:
+            summary = f"the DNS records of {finding.name} cannot follow the nodes"
+            return Description(summary, detail, "cube dns ls", "cluster")
+        case FindingCode.DNS_FOREIGN:
+            summary = f"Cube did not create some DNS records of {detail}"
+            why = "it leaves them as they are, even when a node fails"
+            return Description(summary, why, f"cube dns take-over {finding.name}", "cluster")
         case FindingCode.CERTIFICATE:
             summary = f"no new certificate for {subject}"
             return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")

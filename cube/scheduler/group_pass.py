@@ -113,8 +113,8 @@ class GroupPass:
         draft, staying = self.draft, []
         for task in slot.live:
             node = draft.state.nodes.get(task.node_id)
-            draft.wake(None if node is None else node.drain_deadline_ms)
-            if rollout.drain_due(node, draft.now_ms):
+            draft.wake(rollout.drain_deadline_ms(draft.job, node))
+            if rollout.drain_due(draft.job, node, draft.now_ms):
                 draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
             else:
                 staying.append(task)
@@ -197,8 +197,7 @@ class GroupPass:
         if not (is_trusted if is_current else task.serving):
             backlog.unreliable.add(task.id)
         if rollout.is_draining(node):
-            assert node is not None
-            draft.wake(node.drain_deadline_ms)
+            draft.wake(rollout.drain_deadline_ms(draft.job, node))
             # Some tasks stay until the drain deadline. Batch tasks may finish by themselves, tasks
             # that run on every node have nowhere to go, and tasks with volumes follow their data
             # (see volume_drains).
@@ -209,7 +208,7 @@ class GroupPass:
                 and not anonymous_volumes_of(draft.state, task)
             )
             is_kept_version = is_current or self.phase.is_held or self.phase.is_gated
-            is_due = rollout.drain_due(node, draft.now_ms)
+            is_due = rollout.drain_due(draft.job, node, draft.now_ms)
             if is_kept_version and (moves or is_due):
                 if is_due or not self._failed_before(task):
                     backlog.drained.append(task)
@@ -470,7 +469,7 @@ class GroupPass:
             self._replace(reason, tasks)
         for task in backlog.outdated:
             node = draft.state.nodes.get(task.node_id)
-            draft.wake(None if node is None else node.drain_deadline_ms)
+            draft.wake(rollout.drain_deadline_ms(draft.job, node))
 
     def _replace(self, reason: StopReason, tasks: Sequence[Task]) -> None:
         """Request replacements that start while the given tasks are still running.

@@ -45,12 +45,12 @@ def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
     kept = []
     for task in live:
         node = draft.state.nodes.get(task.node_id)
-        if rollout.drain_due(node, draft.now_ms):
+        if rollout.drain_due(draft.job, node, draft.now_ms):
             draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
         elif _is_dispensable(draft.job, task):
             draft.stops.append((task.id, StopReason.GROUP_REMOVED))
         else:
-            draft.wake(None if node is None else node.drain_deadline_ms)
+            draft.wake(rollout.drain_deadline_ms(draft.job, node))
             kept.append(task)
     holds = draft.job.deployment is not None and draft.job.deployment.holds
     if kept and not holds:

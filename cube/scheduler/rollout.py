@@ -21,6 +21,7 @@ from cube.model.cluster import Job, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, UpdateOrder
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler.ports import binds_published_port
@@ -97,13 +98,21 @@ def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
     return task.serving_since_ms + group.update.min_healthy_ms
 
 
-def drain_due(node: Node | None, now_ms: int) -> bool:
-    """Return True if the node's drain deadline has passed, so its remaining tasks must stop."""
-    return (
-        node is not None
-        and node.drain_deadline_ms is not None
-        and (node.drain_deadline_ms <= now_ms)
-    )
+def drain_deadline_ms(job: Job, node: Node | None) -> int | None:
+    """Return when the job's remaining tasks on the node must stop, or None if it is not draining.
+
+    The proxy stays for as long as DNS may send visitors to the node.
+    """
+    if node is None or node.drain_deadline_ms is None:
+        return None
+    is_held = node.dns_until_ms and job.name == INGRESS_JOB
+    return max(node.drain_deadline_ms, node.dns_until_ms) if is_held else node.drain_deadline_ms
+
+
+def drain_due(job: Job, node: Node | None, now_ms: int) -> bool:
+    """Return True if the drain deadline has passed, so the job's tasks on the node must stop."""
+    deadline_ms = drain_deadline_ms(job, node)
+    return deadline_ms is not None and deadline_ms <= now_ms
 
 
 def is_draining(node: Node | None) -> bool:
@@ -172,7 +181,7 @@ def next_steps(
     # In each tuple, the boolean is True if only the task's health checks have changed.
     pending: list[tuple[Task, StopReason, bool]] = []
     for task in backlog.drained:
-        if drain_due(nodes.get(task.node_id), now_ms):
+        if drain_due(job, nodes.get(task.node_id), now_ms):
             chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, StepAction.STOP))
         else:
             pending.append((task, StopReason.DRAIN, False))
@@ -186,7 +195,7 @@ def next_steps(
                     pending.append((task, StopReason.UPDATE, False))
                 else:  # canaries run alongside the old tasks, regardless of the update order
                     chosen.append(_step(task, StopReason.UPDATE, is_start_first=True))
-            elif drain_due(nodes.get(task.node_id), now_ms):
+            elif drain_due(job, nodes.get(task.node_id), now_ms):
                 chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, StepAction.STOP))
             elif _is_dispensable(job, phase, task) or (backlog.lacks_majority and not task.serving):
                 chosen.append(RolloutStep(task, StopReason.UPDATE, StepAction.STOP))

@@ -7,6 +7,7 @@ the next leader can resume the same order.
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
@@ -44,8 +45,8 @@ from cube.sites.core.acme_interface import (
 from cube.sites.core.certified_names import certified_names
 from cube.sites.core.dns_challenges import listing_problem, prefers_dns, wildcard_problem
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
+from cube.sites.terms import lead
 
-TICK_S = 0.5  # interval for checking that this node is still the leader
 # pause between checks for certificates to order, because jobs may change constantly
 DECISION_INTERVAL_S = 1.0
 SLEEP_MAX_S = 60.0  # maximum time to sleep, in case the leader's clock is adjusted meanwhile
@@ -107,19 +108,7 @@ async def keep_certificates(deps: CertificateDependencies, term: Callable[[], in
     it at once.
     """
     while True:
-        current_term = term()
-        if current_term is None:
-            await asyncio.sleep(TICK_S)
-            continue
-        working = asyncio.create_task(_lead(deps, current_term), name="certificates of a term")
-        try:
-            while term() == current_term and not working.done():
-                await asyncio.wait({working}, timeout=TICK_S)
-        finally:
-            working.cancel()
-            await asyncio.wait({working})
-        if not working.cancelled():
-            working.result()  # re-raise unexpected errors to the caller that supervises this loop
+        await lead(term, functools.partial(_lead, deps), "certificates")
 
 
 async def _lead(deps: CertificateDependencies, term: int) -> None:

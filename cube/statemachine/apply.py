@@ -15,6 +15,7 @@ from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.commands.storage import AdoptVolume, ReportVolumes
 from cube.model.events import Event
+from cube.model.network.dns import RecordDnsNames, TakeOverRecords
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
@@ -44,6 +45,7 @@ from cube.statemachine.handlers import (
     backup_repository,
     certificates,
     deployments,
+    dns,
     failovers,
     jobs,
     join_tokens,
@@ -145,6 +147,8 @@ _ClusterCommand = (
     | c.ForgetCertificates
     | c.RecordLookups
     | c.NotifyCommand
+    | RecordDnsNames
+    | TakeOverRecords
     | c.PushImage
     | c.RemoveImage
     | AssignStandby
@@ -245,6 +249,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return sites.record_lookups(draft, body)
         case c.AddNotifyTarget() | c.RemoveNotifyTarget() | c.RecordFindings() | c.RecordDelivery():
             return notifications.change(draft, body)
+        case RecordDnsNames() | TakeOverRecords():
+            return dns.change(draft, body)
         case c.PushImage() | c.RemoveImage():
             return repositories.change(draft, body)
         case AssignStandby() | EndStandby() | RecordStandbyRound():

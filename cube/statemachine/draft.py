@@ -53,6 +53,7 @@ class Draft:
         self.apps = state.apps
         self.storage = state.storage
         self.notifications = state.notifications
+        self.dns_names = state.dns_names
         self.specs_bytes = state.specs_bytes
         self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
@@ -125,6 +126,10 @@ class Draft:
             message = self._joined_with(node.id)
         elif kind == "drain":
             message = "its tasks move to other nodes" if is_draining else "ended"
+        elif kind == "dns":
+            message = (
+                "its address leaves the DNS" if node.dns_until_ms else "it is in the DNS again"
+            )
         elif kind == "eligibility":
             message = "takes new tasks again" if node.eligible else "takes no new tasks"
         self.events.append(
@@ -516,6 +521,7 @@ class Draft:
             apps=self.apps,
             storage=self.storage,
             notifications=self.notifications,
+            dns_names=self.dns_names,
             specs_bytes=self.specs_bytes,
             specs_bytes_max=self.specs_bytes_max,
             index=self.index,

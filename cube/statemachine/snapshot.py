@@ -32,6 +32,7 @@ from cube.model.levels import check_level
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
+from cube.model.network.dns import DnsName
 from cube.model.network.lookups import Lookup
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
@@ -62,6 +63,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     apps: dict[str, App] = {}
     storage: Storage = NO_STORAGE
     notifications: Notifications = NO_NOTIFICATIONS
+    dns_names: dict[str, DnsName] = {}
     specs_bytes_max: int = 0
     index: int
     term: int
@@ -117,6 +119,7 @@ def dump_slices(
         "apps": state.apps,
         "storage": state.storage,
         "notifications": state.notifications,
+        "dns_names": state.dns_names,
         "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
@@ -206,6 +209,7 @@ def load(data: bytes) -> ClusterState:
         apps=snapshot.apps,
         storage=snapshot.storage,
         notifications=snapshot.notifications,
+        dns_names=snapshot.dns_names,
         specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,

@@ -24,9 +24,13 @@ from tests.application.team import load
 from tests.contract.private_engine import private_engine
 from tests.e2e.harness import wait_for
 from tests.e2e.upgrades import released_executable
+from tests.faults.networks import CLIENTS
 from tests.faults.proxies import UNVERIFIED_TLS
+from tests.faults.visitor import Visitor
 from tests.releases.supported import RELEASES
+from tests.support.bind import ZONE, Bind
 from tests.support.debian_server import OFFERED, PLAIN_USER, SUDO_USER
+from tests.support.programs import require
 from tests.support.rented_hosts import PROGRAMS, Bed, rented_hosts
 from tests.support.systemd_host import SystemdHost
 
@@ -56,6 +60,19 @@ services:
   worker: {{x-cube: *quick}}
   nginx: {{x-cube: {{<<: *quick, ingress: {SITE}}}}}
 """
+STATELESS = f"hello.{ZONE}"
+HELLO = f"""
+name = "hello"
+type = "service"
+[groups.web]
+count = 2
+image = "{CADDY}"
+command = ["caddy", "respond", "--listen", ":8000", "hello"]
+ports.http.target = 8000
+ingress = "{STATELESS}"
+checks = [{{type = "http", path = "/", interval = "1s"}}]
+update.min_healthy = "1s"
+"""
 # It passes for a release of Cube until systemd starts it.
 BROKEN_PROGRAM = """#!/bin/sh
 case $* in "agent --config "*) echo this release is broken; exit 1 ;; esac
@@ -68,6 +85,13 @@ def bed() -> Iterator[Bed]:
         for number in (1, 2, 3):
             made.network.forward(number, OPEN_PORTS)
         yield made
+
+
+@pytest.fixture
+def name_server(bed: Bed, tmp_path: Path) -> Iterator[Bind]:
+    require("named")
+    with contextlib.closing(Bind(tmp_path, CLIENTS, 53, where=bed.network.outside)) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
@@ -122,7 +146,9 @@ def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
     assert not (laptop.home / ".config").exists()
 
 
-def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(bed: Bed) -> None:
+def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
+    bed: Bed, name_server: Bind
+) -> None:
     laptop = bed.laptop
     with no_token_shown(bed):
         laptop.cube("host", "add", H1, H2, H3, "--yes")
@@ -137,11 +163,24 @@ def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
     with unchanged(bed.hosts):
         output = laptop.cube("host", "reboot", home, code=2)
     assert re.search("down while its volumes move: .*notes.db.0", output)
-    laptop.cube("host", "reboot", home, "--yes")
-    assert [host.name for host in bed.hosts if boot_id(host) != boots[host.name]] == [home]
-    assert not any(node["draining"] for node in items(bed, "node", "ls"))
-    for number in (1, 2, 3):
-        assert request(bed, number, "GET", "/notes") == (200, '["first"]')
+    run_stateless_site(bed, name_server)
+    visitors = [
+        Visitor(bed.network, STATELESS, name_server=name_server.address, address=address)
+        for address in name_server.lookup(STATELESS)
+    ]
+    with contextlib.ExitStack() as stack:
+        visits = [stack.enter_context(visitor.visiting()) for visitor in visitors]
+        laptop.cube("host", "reboot", home, "--yes")
+        assert [host.name for host in bed.hosts if boot_id(host) != boots[host.name]] == [home]
+        assert not any(node["draining"] for node in items(bed, "node", "ls"))
+        for number in (1, 2, 3):
+            assert request(bed, number, "GET", "/notes") == (200, '["first"]')
+
+        laptop.cube("rm", "notes", "--yes")  # moving its volumes again would only take time
+        laptop.cube("host", "reboot", *(boots.keys() - {home}), "--yes")
+    assert all(boot_id(host) != boots[host.name] for host in bed.hosts)
+    assert [one.failures for one in visits] == [[], [], []]
+    assert all(len({answer.address for answer in one.answers}) > 1 for one in visits)
 
 
 def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(
@@ -250,6 +289,21 @@ def run_application(bed: Bed) -> None:
         return False
 
     wait_for("every host serves the site", is_served, WAIT_S)
+
+
+def run_stateless_site(bed: Bed, name_server: Bind) -> None:
+    """Run a site whose DNS records Cube keeps, and wait until they lead to every host."""
+    laptop = bed.laptop
+    (laptop.home / "credentials").write_text(name_server.credentials)
+    (laptop.home / "hello.toml").write_text(HELLO)
+    laptop.cube("secret", "set", "dns/credentials", laptop.home / "credentials")
+    laptop.cube("cluster", "settings", *name_server.settings, "dns_ttl=2", "ingress_acme=off")
+    laptop.cube("run", laptop.home / "hello.toml")
+    public = [bed.network.address(number) for number in (1, 2, 3)]
+    wait_for("the name leads to all hosts", lambda: name_server.lookup(STATELESS) == public, WAIT_S)
+    for address in public:
+        visitor = Visitor(bed.network, STATELESS, address=address)
+        wait_for(f"{address} serves the site", visitor.try_get, WAIT_S)
 
 
 def request(bed: Bed, number: int, method: str, path: str) -> tuple[int, str]:

@@ -156,6 +156,12 @@ async def test_wrong_credentials_for_bind_are_explained(
     assert await failure_of(using(bind.credentials + line), DYNAMIC) == expected
 
 
+async def test_adding_existing_records_again_gives_them_the_new_ttl(bind: Bind) -> None:
+    bind.add(SHOP, "A", A1.value, 3600)
+    await using(bind.credentials).change(DYNAMIC, [Change(SHOP, (A1,))])
+    assert (bind.lookup(SHOP), bind.ttl_s(SHOP)) == ([A1.value], 30)
+
+
 async def test_change_that_bind_silently_ignores_is_reported(bind: Bind) -> None:
     bind.add(WWW, "CNAME", "example.org.")
     found = await using(bind.credentials).change(DYNAMIC, [Change(WWW, (A1,))])
@@ -250,3 +256,8 @@ print(tldextract.extract("shop.example.co.uk").suffix)
     home = {"HOME": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", script], env=home, capture_output=True, check=True)
     assert (done.stdout, list(tmp_path.iterdir())) == (b"co.uk\n", [])
+
+
+def test_agent_imports_no_dns_library() -> None:
+    code = "import sys, cube.agent.agent; sys.exit(len({'dns', 'lexicon'} & sys.modules.keys()))"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -30,6 +30,7 @@ NOT_RUN = {
     "cube context rm": "needs a login",
     "cube node rm": "needs a node that is lost",
     "cube task signal shop.web.0 SIGUSR1": "ends the program of the job shop",
+    "cube dns take-over": "needs a DNS provider",
     "cube notify add": "would send messages to other hosts",
     "cube notify test": "needs a service that receives messages",
     "cube token rm": "needs an id",

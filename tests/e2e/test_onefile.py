@@ -35,6 +35,10 @@ LOAD_COMMANDS = (
     "[importlib.import_module(one.name) "
     'for one in pkgutil.walk_packages(cube.cli.__path__, "cube.cli.")]'
 )
+DNS_OPTIONS = {
+    "rfc2136": "server=127.0.0.1:9 key_name=cube key_secret=c2VjcmV0",
+    "powerdns": "pdns_server=http://127.0.0.1:9 auth_token=secret",
+}
 END_AGENT = "kill $(cat /tmp/agent)"
 
 
@@ -92,6 +96,10 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
         assert host.run("cube exec hello.web.1 -- echo hi there") == "hi there\n"
         host.run("cube notify add hook json://127.0.0.1:9")
         assert "the connection failed" in host.run("cube notify test hook 2>&1", code=1)
+        for provider, options in DNS_OPTIONS.items():
+            host.run(f"printf '%s\\n' {options} | cube secret set dns/credentials")
+            change = f"cube cluster settings dns_provider={provider} dns_zone=example.test 2>&1; :"
+            assert "the DNS provider cannot be reached" in host.run(change)
         host.run("cube run --detach --name box --image busybox:latest -- sleep 100000")
         wait_for("a container runs", lambda: "running" in host.run("cube ps box"))
         host.run("kill -INT $(cat /tmp/pid)")

@@ -9,6 +9,7 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   cron jobs                                 Crontab, a Cluster          cron_cluster.py
   autoscaling                               AutoscaledCluster           autoscaled_cluster.py
   the task network and sites                MeshCluster, a Machine      mesh_cluster.py
+  the sites' DNS records                    DnsCluster, a Cluster       dns_cluster.py
   the API                                   served(), over any Machine  served.py
   a CLI command                             cube(), cube_alone()        tests/support/command_line.py
   a CLI command without an API              FakeClient                  client.py

@@ -33,6 +33,7 @@ from cube.model.job import (
 )
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.network import dns
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.notifications import SendError, SendFailure
@@ -252,6 +253,7 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
         ),
         st.builds(c.RemoveToken, ids),
         notify_bodies(),
+        dns_bodies(),
         st.builds(RevokeTokens, st.tuples(ids)),
         st.builds(c.NoteTokenUse, st.tuples(ids, ids)),
         st.builds(c.KeepTokenKey, ids, st.sampled_from([b"", b"k" * 32, b"x" * 32])),
@@ -298,6 +300,16 @@ TRUST = c.InitTrust(
     GossipKey("aaaaaaaa", b"sealed"),
     TokenRecord(id="bbbbbbbb", hash=b"b" * 32, role=TokenRole.OPERATOR),
 )
+
+
+def dns_bodies() -> st.SearchStrategy[c.Body]:
+    name, records = "a.org", st.sampled_from([(), (dns.address_record("192.0.2.1"),)])
+    reports = st.tuples(st.builds(dns.DnsReport, st.just(name), records, claimed=records))
+    terms, settings = st.integers(1, 3), st.just(dns.DnsSettings())
+    return st.one_of(
+        st.builds(dns.RecordDnsNames, terms, settings, reports, st.sampled_from([(), (name,)])),
+        st.builds(dns.TakeOverRecords, st.fixed_dictionaries({name: records})),
+    )
 
 
 def notify_bodies() -> st.SearchStrategy[c.Body]:

@@ -33,6 +33,7 @@ GET /v2/{name}/blobs/{digest}
 HEAD /v2/{name}/blobs/{digest}
 GET /v1/status
 GET /v1/attention
+GET /v1/dns
 GET /v1/apps
 GET /v1/cluster/ca
 GET /v1/events
@@ -156,6 +157,7 @@ POST /v1/volume-operations/{operation}/archive
 POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}
+POST /v1/dns/take-over
 GET /v1/notifications
 POST /v1/notifications
 DELETE /v1/notifications/{name}

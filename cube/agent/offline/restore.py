@@ -166,7 +166,8 @@ def restore(
         node_id = NodeId(entropy.new_id())
         _issue_certificate(disk, saved.state, keys, node_id, names)
         more = () if is_insecure else _create_operator_token(disk, saved.state)
-        _make_raft(data_dir, saved.state, raft_address, (*more, *_stop_backups(saved.state)))
+        more += (*_stop_backups(saved.state), *_stop_attracting_visitors(saved.state))
+        _make_raft(data_dir, saved.state, raft_address, more)
         record = NodeRecord(
             node_id=node_id,
             raft_address=raft_address,
@@ -294,6 +295,14 @@ def _stop_backups(state: ClusterState) -> tuple[Body, ...]:
         RaiseLevel(level),
         ChangeSettings(hold_level=holds, volumes=volumes),
     )
+
+
+def _stop_attracting_visitors(state: ClusterState) -> tuple[Body, ...]:
+    """Turn off the DNS provider and the floating address, since this may be only a drill."""
+    before = state.settings.ingress
+    dns = msgspec.structs.replace(before.dns, provider="")
+    after = msgspec.structs.replace(before, address="", dns=dns)
+    return () if after == before else (ChangeSettings(ingress=after),)
 
 
 def _make_raft(

@@ -64,7 +64,7 @@ _OPEN_TO_APPS = """
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
     DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port},
     POST /v1/volumes/{volume}/backup, GET /v1/volumes/{volume}/history,
-    GET /v1/volume-operations/{operation}
+    GET /v1/volume-operations/{operation}, GET /v1/dns
 """
 APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
 
@@ -138,6 +138,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         lookups=_where(state.lookups, lambda host, _: host in hosts),
         certificates=_where(state.certificates, lambda host, _: host in granted),
+        dns_names={name: one for name, one in state.dns_names.items() if name in hosts},
     )
 
 

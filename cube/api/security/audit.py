@@ -64,6 +64,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volume-operations/{operation}/cancel"): "cancel volume operation",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
     ("POST", "/v1/apps/{name}"): "change application",
+    ("POST", "/v1/dns/take-over"): "take over DNS records",
     ("POST", "/v1/notifications"): "add notification target",
     ("DELETE", "/v1/notifications/{name}"): "remove notification target",
     ("POST", "/v1/notifications/{name}/test"): "test notification target",

@@ -88,6 +88,7 @@ from cube.model.commands.trust import (
     UseJoinToken,
 )
 from cube.model.ids import CommandId
+from cube.model.network.dns import RecordDnsNames, TakeOverRecords
 from cube.model.network.lookups import RecordLookups
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
@@ -256,6 +257,8 @@ Body = (
     | NoteTxtRecords
     | ForgetCertificates
     | RecordLookups
+    | RecordDnsNames
+    | TakeOverRecords
     | AddNotifyTarget
     | RemoveNotifyTarget
     | RecordFindings

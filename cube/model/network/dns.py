@@ -15,6 +15,7 @@ PROVIDER = re.compile(r"[a-z][a-z0-9]{0,31}")
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 ZONE = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*")
 TTL_S_MIN, TTL_S_MAX = 1, 600
+DNS_NAMES_MAX = 1_000  # same as the limit on certificates
 _OPTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
 
@@ -138,3 +139,53 @@ def parse_options(value: bytes) -> dict[str, str]:
         is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
         options[key.lower().replace("-", "_")] = text[1:-1] if is_quoted else text
     return options
+
+
+class DnsName(msgspec.Struct, frozen=True):
+    """What Cube knows about the A, AAAA and CNAME records of a site's name.
+
+    `seen` is what the provider last listed. `own` holds the records that Cube may delete: those that
+    it has created or is about to create, and those that an operator has handed over.
+    """
+
+    own: tuple[Record, ...] = ()
+    seen: tuple[Record, ...] = ()
+    ttl_s: int = 0
+    failure: DnsFailure | None = None
+
+    @property
+    def kept(self) -> tuple[Record, ...]:
+        """Return the records that exist and are Cube's."""
+        return tuple(record for record in self.seen if record in self.own)
+
+    @property
+    def foreign(self) -> tuple[Record, ...]:
+        return tuple(record for record in self.seen if record not in self.own)
+
+
+class DnsReport(msgspec.Struct, frozen=True):
+    """The records of a name as the leader has found them, and those that it is about to add."""
+
+    name: str
+    seen: tuple[Record, ...] = ()
+    ttl_s: int = 0
+    failure: DnsFailure | None = None
+    claimed: tuple[Record, ...] = ()
+
+
+class RecordDnsNames(msgspec.Struct, frozen=True, tag="dns_names"):
+    """The leader's command before and after each change of records.
+
+    It is rejected if the term or the settings have changed, and the leader then changes nothing.
+    """
+
+    term: int
+    settings: DnsSettings
+    reports: tuple[DnsReport, ...] = ()
+    forgotten: tuple[str, ...] = ()
+
+
+class TakeOverRecords(msgspec.Struct, frozen=True, tag="dns_take_over"):
+    """An operator's permission to replace these records, which must be all that are foreign."""
+
+    names: dict[str, tuple[Record, ...]]

@@ -50,6 +50,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     engine_down_at: str | None = None  # since when its Docker Engine has not responded
     eligible: bool
     draining: bool
+    in_dns: bool = False  # True if Cube keeps a DNS record with the node's address
+    dns_wait: float = 0  # seconds for which a drain still waits because of such a record
     role: str
     version: str
     labels: dict[str, str]

@@ -40,6 +40,8 @@ DELAYS_MS = {
     FindingCode.STANDBY_BEHIND: 60_000,
     FindingCode.BACKUP_FAILED: 60_000,
     FindingCode.BACKUP_LATE: 60_000,
+    FindingCode.DNS_FAILED: 60_000,
+    FindingCode.DNS_FOREIGN: 600_000,
     FindingCode.CERTIFICATE: 600_000,  # DNS records for a new site take a while
     FindingCode.SITE_AT_RISK: 60_000,
     FindingCode.SITE_ON_ONE_NODE: 600_000,
@@ -224,6 +226,8 @@ def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
             | FindingCode.NODE_SILENT
             | FindingCode.ENGINE_DOWN
             | FindingCode.DISK_FULL
+            | FindingCode.DNS_FAILED
+            | FindingCode.DNS_FOREIGN
         ):
             return None
         case FindingCode.WARNING:

@@ -10,7 +10,6 @@ import msgspec
 from cube.model.network.dns import DnsFailure, DnsSettings, Record
 
 CALL_TIMEOUT_S = 25.0  # shorter than a client's timeout
-NAMES_PER_CALL_MAX = 10  # a hosted provider may need a second for each name
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ from cube.model.restarts import (
 )
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import levels, rotation
+from cube.statemachine.handlers import dns, levels, rotation
 from cube.statemachine.handlers.join_tokens import note_arrival
 from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address, rebind_tasks
@@ -230,7 +230,9 @@ def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabe
                 return Rejected(RejectReason.INVALID, "a deadline cannot be negative")
             deadline_ms = None if body.deadline_ms is None else draft.now_ms + body.deadline_ms
             kind, is_unchanged = "drain", deadline_ms is None and node.drain_deadline_ms is None
+            is_extended = deadline_ms is not None and node.drain_deadline_ms is not None
             node = msgspec.structs.replace(node, drain_deadline_ms=deadline_ms)
+            node = node if is_extended else dns.with_drain(draft, node)
             if deadline_ms is None:
                 cancel_drain_moves(draft, node)
         case _:

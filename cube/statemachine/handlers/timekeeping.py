@@ -79,7 +79,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
 # moves with the token's creation time.
 DUE: dict[type, tuple[str, ...]] = {
     Challenge: ("until_ms",),
-    Node: ("drain_deadline_ms", "restarting_until_ms"),
+    Node: ("drain_deadline_ms", "restarting_until_ms", "dns_until_ms"),
     Run: ("scheduled_at_ms",),
     SiteCertificate: ("retry_at_ms",),
 }

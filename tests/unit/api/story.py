@@ -35,6 +35,7 @@ from cube.model.storage.operations import (
 from cube.model.views.volumes import ComposeVolume
 from cube.ports.log import Progress
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
+from tests.fakes.dns_cluster import with_foreign_record
 from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
@@ -180,6 +181,8 @@ STORY: list[Any] = [
     lambda api: with_compose_volume(api),
     ("GET", "/v1/nodes/n1/compose-volumes?project=chat&volumes=chat_db"),
     ("POST", "/v1/jobs/prepare?project=chat", CHAT),
+    lambda api: with_foreign_record(api.world, "www.example.com", "www"), ("GET", "/v1/dns"),
+    ("POST", "/v1/dns/take-over", {"names": {"www.example.com": [{"type": "A", "value": "203.0.113.7"}]}}),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),

@@ -30,6 +30,7 @@ from cube.ports.volumes import VolumeSnapshot
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.keyring import first_gossip_key
+from tests.fakes.dns_cluster import with_foreign_record
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
@@ -50,6 +51,7 @@ ASKS = {
     "config rm": "unused",
     "context rm": "other",
     "cp": "shop.web.0:/etc/passwd existing",
+    "dns take-over": "www.example.com",
     "image rm": "shop/web:1",
     "login": "{url} --context other",
     "node drain": "n1 --detach",
@@ -77,7 +79,7 @@ DOES_NOT_ASK = {
         image show, job convert, job init,
         job ls, job runs, job show, job validate, job versions, logs, node, node ls, node show, plan, ps,
         raft members, raft snapshot inspect, secret ls, secret show, service ls, service resolve, status,
-        notify ls, task show, token ls, top, ui, version, volume history, volume ls, why""",
+        dns ls, notify ls, task show, token ls, top, ui, version, volume history, volume ls, why""",
     "it only adds, and refuses to overwrite": """
         agent, agent install, cluster join-token, cluster new-secret, debug bundle, dev, job trigger,
         notify add, notify test, token create, volume backup""",
@@ -117,6 +119,7 @@ DESTRUCTIVE_ROUTES = {
     "POST /tasks": "run",
     "POST /v1/cluster/revoke-tokens": "cluster rotate-ca",
     "POST /v1/cluster/rotate-ca": "cluster rotate-ca",
+    "POST /v1/dns/take-over": "dns take-over",
     "POST /v1/jobs": "run",
     "POST /v1/jobs/{job}/purge": "rm",
     "POST /v1/jobs/{job}/rollback": "rollback",
@@ -242,6 +245,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
             await cube(api, kind, "set", "unused", stdin="value")
         await cube(api, "secret", "set", "password", stdin="old")
         await cube(api, "notify add ops json://host")
+        with_foreign_record(world, "www.example.com", "www")
         world.submit(job_spec("vault", web={"env": {"PASSWORD": {"secret": "password"}}}))
         await cube(api, "secret", "set", "password", stdin="rotated")
         yield Scene(api, tmp_path)

@@ -35,6 +35,7 @@ raft members | raft transfer
 secret ls | secret show nix | config ls | config versions nix
 app ls | app grant shop port=80 | app revoke shop port=81 | app assign shop job=x | app release shop job=y
 notify add ops json://host | notify ls | notify test ops | notify rm ops --yes
+dns ls | dns take-over nix
 token ls | token create | token rm nix
 cluster settings | cluster new-secret
 context ls | context show | context use - | context rm nix

@@ -15,7 +15,7 @@ from cube.model.outcome import Done, Rejected
 from cube.model.security.rotation import CaRotation, RotationPhase
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.ports.cluster import Proposed
-from cube.sites import certificate_loop
+from cube.sites import certificate_loop, terms
 from cube.sites.certificate_loop import (
     CertificateDependencies,
     CertificateOrderer,
@@ -183,7 +183,7 @@ async def test_rejection_by_the_ca_delays_the_next_attempt_but_an_unreachable_ca
 async def test_certificate_order_is_cancelled_when_leadership_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(certificate_loop, "TICK_S", 0.001)
+    monkeypatch.setattr(terms, "TICK_S", 0.001)
     cluster, started, ended = Cluster(), asyncio.Event(), asyncio.Event()
     term: int | None = None
 

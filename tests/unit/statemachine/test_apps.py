@@ -88,6 +88,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     NoteTxtRecords
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
+    RecordDnsNames TakeOverRecords
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""

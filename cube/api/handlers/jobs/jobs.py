@@ -59,7 +59,7 @@ from cube.model.volume_claims import volume_names_of
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports, standby_warnings
-from cube.sites.core import proxy_job
+from cube.sites.core import proxy_job, record_status
 from cube.sites.core.proxy_config import owners as site_owners
 
 # number of tasks to process before yielding to the event loop (takes a few milliseconds)
@@ -324,6 +324,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *ports.warnings(state, spec),
         *standby_warnings.warnings(state, spec),
         *proxy_job.warnings(state, spec),
+        *record_status.warnings(state, spec),
         *service_address.warnings(state, spec),
         *service_address.scaling_warnings(state, spec),
         *images.warnings(state, spec),

@@ -19,7 +19,9 @@ from cube.cli.commands.cluster.rotate_ca import rotate_ca
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.output import note, print_json_result, raw, table
+from cube.model.network.certificates import OFF
 from cube.model.units import whole_number
+from cube.model.views.dns import DnsStatus
 
 SECRET_BYTES = 32  # size of a new [cluster] secret_file, before hex encoding
 
@@ -121,6 +123,11 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
     table(["SETTING", "VALUE"], rows)
+    if shown.dns_provider != OFF and given.keys() & {"dns_provider", "dns_zone"}:
+        for one in settings.client.dns_names():
+            if one.status is DnsStatus.OUTSIDE:
+                note(f"warning: {one.name}: {one.message}")
+        note("next: cube dns ls")
 
 
 # maximum number of digits in a numeric setting; a duration without a unit is in seconds

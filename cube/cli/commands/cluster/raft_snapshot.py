@@ -260,6 +260,9 @@ def restore(
     if steps:
         note("tasks with volumes wait for their data; join the other hosts, and then run:")
         note("\n".join(f"  {clean(step)}" for step in steps))
+    if provider := clean(saved.state.settings.ingress.dns.provider):
+        note("the DNS provider is off, so that a drill changes no records")
+        note(f"if this is not a drill, turn it on: cube cluster settings dns_provider={provider}")
     if saved.state.settings.volumes.repository:
         note("backups are paused, so that a drill writes nothing to the repository")
         note("if this is not a drill, resume them: cube cluster settings volume_backups=on")

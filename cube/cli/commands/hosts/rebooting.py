@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
+from cube.cli.commands.dns import wait_for_visitors
 from cube.cli.commands.hosts import health, remote, rolling
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.survey import Host, survey
@@ -52,6 +53,8 @@ def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
         lines += [f"    {effect}" for effect in effects]
     if len(steps) > 1:
         lines.append("a task that moves to a later host is interrupted again there")
+    if any(node.in_dns for node, _ in steps):
+        lines.append("each host first leaves the sites' DNS records, if another can take its place")
     lines.append("clients of a host's own address get no answer while it reboots")
     lines += rolling.known_problems(settings)
     action = f"reboot {plural(len(steps), 'host')}{settings.at_cluster}, one at a time"
@@ -145,6 +148,7 @@ def _drain(settings: Settings, step: Step) -> None:
             shown = names
             note(f"  waiting for {listed(names, NAMED_MAX)} to finish")
         time.sleep(POLL_S)
+    wait_for_visitors(client, node.id, settings.timeout_s)
 
 
 def _finishing(client: Client, node_id: str) -> list[str]:

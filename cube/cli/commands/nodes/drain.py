@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 import msgspec
 
+from cube.cli.commands.dns import wait_for_visitors
 from cube.cli.commands.nodes.drain_volumes import DrainVolumes, print_staying
 from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command
@@ -315,7 +316,8 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
 
     Tasks move according to their group's update policy. Volumes move with their tasks, one set at a
     time. The deadline does not stop a task whose volume is being copied or that is waiting for a
-    peer. The command waits until the tasks that were healthy are healthy on their new nodes.
+    peer. The command waits until the tasks that were healthy are healthy on their new nodes, and
+    until the DNS records that Cube keeps no longer send visitors to the node.
 
     The exit code is 3 if a task does not fit on any other node. To find such tasks in advance, run
     `cube plan drain`.
@@ -368,6 +370,7 @@ def _watch_drain(
     watch = DrainWatch(settings.client, node.id, node.name, limit_s, shown, volumes)
     try:
         left = watch.until_empty(known_unplaced)
+        wait_for_visitors(settings.client, node.id, settings.timeout_s)
     except KeyboardInterrupt:
         shown.interrupted()
         note(f"stopped watching; {node.name} keeps draining. next: cube node show {node.name}")

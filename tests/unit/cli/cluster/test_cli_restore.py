@@ -23,6 +23,8 @@ from cube.model.encoding.saved_state import encode_head, signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
 from cube.model.levels import LEVEL, OLDEST_LEVEL
+from cube.model.network.dns import DnsSettings
+from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.stored_values import StoredKind
@@ -164,6 +166,16 @@ def test_restored_cluster_has_its_backups_paused_at_any_level(
     settings = restored_state(tmp_path / "data")[1].settings
     assert settings.volumes == VolumeSettings(repository="s3:host/b", is_read_only=True)
     assert settings.hold_level == is_held
+
+
+def test_restored_cluster_has_no_dns_provider_and_no_floating_address(tmp_path: Path) -> None:
+    world, dns = a_world(), DnsSettings("cloudflare", "example.com")
+    world.do(c.ChangeSettings(ingress=IngressSettings(address="192.168.1.50", dns=dns)))
+    options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
+    done = cube_alone("cluster", "restore", save(tmp_path / "s", world.state), *options)
+    assert "cube cluster settings dns_provider=cloudflare" in done.err
+    ingress = restored_state(tmp_path / "data")[1].settings.ingress
+    assert ingress == IngressSettings(dns=DnsSettings("", "example.com"))
 
 
 def test_restored_node_gets_a_certificate_from_the_old_ca(tmp_path: Path) -> None:

@@ -1,0 +1,37 @@
+"""The API's views of the sites' DNS records."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from cube.model.network.dns import Record
+
+
+class DnsStatus(enum.StrEnum):
+    KEPT = "kept"  # the records follow the nodes
+    WAITING = "waiting"
+    FOREIGN = "foreign"
+    FAILED = "failed"
+    REMOVED = "removed"
+    OUTSIDE = "outside"
+
+
+class DnsNameView(msgspec.Struct, frozen=True):
+    """A site's name and its A, AAAA and CNAME records, as the leader last read them.
+
+    Cube keeps those in `records`, and never changes those in `foreign`. `ttl` is in seconds.
+    """
+
+    name: str
+    status: DnsStatus
+    message: str
+    records: tuple[Record, ...]
+    foreign: tuple[Record, ...]
+    ttl: int
+
+
+class RecordsTakenOver(msgspec.Struct, frozen=True):
+    changed: bool
+    index: int

@@ -1,0 +1,113 @@
+"""Describe the DNS records of the sites, for `cube dns ls`, the findings and a deploy's warnings."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.findings import Finding, FindingCode
+from cube.model.job import JobSpec
+from cube.model.network.dns import DnsName
+from cube.model.network.entry import public_addresses
+from cube.model.network.published import node_records
+from cube.model.units import format_duration, listed
+from cube.model.views.dns import DnsNameView, DnsStatus
+from cube.sites.core.certified_names import certified_names, names_of, reported_groups
+from cube.sites.core.records import FORGET_MS
+
+NAMED_MAX = 5
+
+
+def name_views(state: ClusterState) -> list[DnsNameView]:
+    """Return the names of all sites, and those of removed sites whose records are left."""
+    settings, sites = state.settings.ingress.dns, set(certified_names(state))
+    views = []
+    for name in sorted(sites.union(filter(settings.covers, state.dns_names))):
+        known = state.dns_names.get(name, DnsName()) if settings.covers(name) else DnsName()
+        status, message = _status(state, name, known, is_site=name in sites)
+        views.append(DnsNameView(name, status, message, known.kept, known.foreign, known.ttl_s))
+    return views
+
+
+def _status(
+    state: ClusterState, name: str, known: DnsName, *, is_site: bool
+) -> tuple[DnsStatus, str]:
+    settings = state.settings.ingress.dns
+    if not settings.provider:
+        return DnsStatus.OUTSIDE, "no DNS provider is set"
+    if not settings.covers(name):
+        return DnsStatus.OUTSIDE, _outside(settings.zone)
+    if problem := _problem(state, known):
+        return DnsStatus.FAILED, problem
+    if not is_site:
+        after = format_duration(FORGET_MS)
+        return DnsStatus.REMOVED, f"its site is gone, so its records are deleted within {after}"
+    if known.foreign:
+        return DnsStatus.FOREIGN, f"Cube did not create {', '.join(map(str, known.foreign))}"
+    if not known.kept:
+        why = "no node serves sites yet" if name in state.dns_names else "it has not been read yet"
+        return DnsStatus.WAITING, why
+    return DnsStatus.KEPT, ""
+
+
+def _outside(zone: str) -> str:
+    return f"it is not in the zone {zone}, so Cube does not keep its DNS records"
+
+
+def _problem(state: ClusterState, known: DnsName) -> str:
+    if known.failure is not None:
+        return str(known.failure)
+    if not known.foreign and not any(map(public_addresses, state.nodes.values())):
+        return "no node has an IP address for it, because --public names a host"
+    if not known.foreign and known.ttl_s > (ttl_s := state.settings.ingress.dns.ttl_s):
+        return (
+            f"the TTL is {known.ttl_s} s instead of {ttl_s} s, which delays a failover; "
+            "lower it at the DNS provider, or raise dns_ttl"
+        )
+    return ""
+
+
+def record_findings(state: ClusterState) -> Iterator[Finding]:
+    """Yield one finding for the names whose records cannot be kept, and one for the foreign ones."""
+    settings = state.settings.ingress.dns
+    names = {name: one for name, one in state.dns_names.items() if settings.covers(name)}
+    problems = {name: why for name, one in names.items() if (why := _problem(state, one))}
+    if problems:
+        why = listed(list(dict.fromkeys(problems.values())), 2)
+        affected = listed(list(problems), NAMED_MAX)
+        yield Finding(FindingCode.DNS_FAILED, settings.zone, affected, len(problems), why)
+    if foreign := [name for name, one in names.items() if one.foreign and name not in problems]:
+        # Records that lead elsewhere may be meant to, for example to a CDN.
+        records = {record for name in foreign for record in names[name].foreign}
+        is_elsewhere = records.isdisjoint(node_records(state.nodes).values())
+        shown, detail = shlex.join(foreign[:NAMED_MAX]), listed(foreign, NAMED_MAX)
+        yield Finding(
+            FindingCode.DNS_FOREIGN,
+            settings.zone,
+            shown,
+            len(foreign),
+            detail,
+            is_expected=is_elsewhere,
+        )
+
+
+def has_troubled_name(state: ClusterState, job: Job, code: FindingCode) -> bool:
+    """Return True if the finding with this code covers one of the job's sites."""
+    names = {name for group in reported_groups(state, job).values() for name in names_of(group)}
+    return any(
+        _problem(state, one) if code is FindingCode.DNS_FAILED else one.foreign
+        for name, one in state.dns_names.items()
+        if name in names
+    )
+
+
+def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+    """Return a `path: message` warning for each site that is outside the DNS zone."""
+    settings = state.settings.ingress.dns
+    return [
+        f"groups.{group}.ingress: {name}: {_outside(settings.zone)}"
+        for group in (sorted(spec.groups) if settings.provider else ())
+        for name in names_of(spec.groups[group])
+        if not settings.covers(name)
+    ]
