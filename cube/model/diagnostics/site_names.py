@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cube.model.cluster import ClusterState, Node, in_mesh, port_key
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import JobId, NodeId
@@ -12,6 +14,7 @@ from cube.model.job import Protocol
 from cube.model.network.entry import Obstacle, obstacles
 from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
 from cube.model.network.lookups import Lookup
+from cube.model.network.published import node_records
 from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 
@@ -41,17 +44,19 @@ class SiteReach(NamedTuple):
     """The places that a site's host name leads to.
 
     `is_floating` means that they include the floating address, which is not among the `arrivals`.
+    `spares` are the nodes that Cube can point the name's records to, if it keeps them.
     """
 
     host: str
     arrivals: tuple[Arrival, ...]
     has_others: bool
     is_floating: bool
+    spares: frozenset[NodeId] = frozenset()
 
     @property
     def is_on_one_node(self) -> bool:
         nodes = {one.node.id for one in self.arrivals if one.node}
-        return len(nodes) == 1 and not (self.has_others or self.is_floating)
+        return len(nodes) == 1 and not (self.has_others or self.is_floating or self.spares - nodes)
 
 
 def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
@@ -60,6 +65,13 @@ def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
         return {}
     blocked = _blocked(state)
     by_host = {host: _reach(state, one, blocked) for host, one in state.lookups.items()}
+    usable = [(id_, r.type) for id_, r in node_records(state.nodes).items() if id_ not in blocked]
+    for host, known in state.dns_names.items():
+        is_kept = state.settings.ingress.dns.covers(host) and not (known.foreign or known.failure)
+        if host in by_host and is_kept and known.kept:
+            kind = known.kept[0].type  # A if there are any, which most visitors need
+            spares = frozenset(id_ for id_, one in usable if one is kind)
+            by_host[host] = by_host[host]._replace(spares=spares)
     found = {}
     for job in state.jobs.values():
         hosts = {site.host for site in sites_of(job.spec)}
@@ -116,8 +128,18 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
             elif affected := {site.host: bad for site in sites if (bad := select(state, site))}:
                 arrivals = {one.address: one for bad in affected.values() for one in bad}
                 detail = explain([arrivals[address] for address in sorted(arrivals)])
-                yield Finding(code, job, min(affected), len(affected), detail)
+                found = Finding(code, job, min(affected), len(affected), detail)
+                is_passing = all(site.spares for site in sites if site.host in affected)
+                yield _passing(found) if is_passing else found
                 is_found = True
+
+
+def _passing(finding: Finding) -> Finding:
+    """Return the finding for names whose records Cube changes, where only caches are behind."""
+    if finding.code is FindingCode.SITE_DOWN:
+        detail = "Cube points the DNS records to other nodes, and visitors follow within the TTL"
+        return replace(finding, detail=detail, is_implied=True)
+    return replace(finding, is_expected=True)
 
 
 def _dead(state: ClusterState, site: SiteReach) -> list[Arrival]:
@@ -165,6 +187,8 @@ def site_forecasts(
 ) -> Iterator[SiteForecastView]:
     """Yield the sites whose visitors would still be sent to the lost node, or have nowhere to go."""
     for site in sites:
+        if keeps_quorum and site.spares - {lost.id}:
+            continue
         # A drained node still passes its visitors on.
         is_left = site.has_others or (site.is_floating and keeps_quorum)
         is_left = is_left or any(
@@ -177,7 +201,9 @@ def site_forecasts(
                 if is_left
                 else f"the name leads to no working node but {lost.name}"
             )
-            yield SiteForecastView(site.host, not is_left, reason, _FOLLOW)
+            if site.spares and not keeps_quorum:
+                reason += ", because Cube cannot change DNS records without a quorum"
+            yield SiteForecastView(site.host, not is_left, reason, "" if site.spares else _FOLLOW)
         elif site.is_floating and not keeps_quorum:
             reason = "no node holds the floating address without a quorum"
             yield SiteForecastView(site.host, not is_left, reason)

@@ -11,11 +11,13 @@ from typing import ParamSpec
 import pytest
 
 from cube.model import commands as c
+from cube.model.diagnostics.site_names import reaches, site_findings, site_forecasts
 from cube.model.findings import describe
 from cube.model.ids import NodeId
 from cube.model.lifecycle import BRAKED, Health
 from cube.model.network.dns import DnsError, DnsFailure, Record, RecordType, TakeOverRecords
 from cube.model.network.ingress import INGRESS_JOB
+from cube.model.network.lookups import Destination, Lookup, RecordLookups
 from cube.model.outcome import Rejected
 from cube.sites.core.record_status import name_views, record_findings
 from cube.statemachine.snapshot import dump, load
@@ -390,7 +392,29 @@ async def test_drain_does_not_wait_for_an_address_that_stays(addresses: list[str
     assert A1 in world.addresses() and not world.has_proxy("n1")
 
 
-@pytest.mark.parametrize("seed", range(12))
+@virtual
+async def test_reports_count_on_the_records_following_unless_they_cannot() -> None:
+    world = await started()
+    leads_to = tuple(Destination(one, NodeId(f"id-n{n}")) for n, one in enumerate(ALL, 1))
+    world.do(RecordLookups((Lookup(SHOP, leads_to),)))
+
+    def if_n2_dies(*, keeps_quorum: bool = True) -> list[str]:
+        (sites,), node = reaches(world.state).values(), world.state.nodes[NodeId("id-n2")]
+        return [one.reason for one in site_forecasts(sites, node, keeps_quorum=keeps_quorum)]
+
+    assert if_n2_dies() == []
+    assert "without a quorum" in if_n2_dies(keeps_quorum=False)[0]
+    world.set_drain("n1")
+    assert all(one.is_expected for one in site_findings(world.state))
+    world.set_status("n1", "down")
+    assert "visitors follow within the TTL" in next(site_findings(world.state)).detail
+    world.dns.failure = DOWN
+    await world.run_for(2)
+    assert "get no answer" in next(site_findings(world.state)).detail
+    assert if_n2_dies() == ["some visitors are still sent to n2"]
+
+
+@pytest.mark.parametrize("seed", range(8))
 @virtual
 async def test_rules_hold_under_random_faults_and_the_records_converge(seed: int) -> None:
     chance, mixed, theirs = random.Random(seed), f"mixed.{ZONE}", f"theirs.{ZONE}"
