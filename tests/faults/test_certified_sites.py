@@ -160,6 +160,8 @@ def test_ingress_proxy_on_every_node_presents_a_trusted_acme_certificate(
     world.cluster.cube("run", str(file))
     world.await_trust(HOST)
     assert world.authority.orders == before + 1
+    partly = f"{HOST} would fail for some visitors without n1 or n2"
+    world.cluster.wait_for("the name is resolved", lambda: partly in world.cluster.cube("status"))
 
 
 def test_wildcard_gets_a_trusted_certificate_through_dns_and_then_a_new_one(

@@ -16,10 +16,11 @@ from pathlib import Path
 import docker
 import pytest
 
-from cube.model.network.ingress import INGRESS_JOB
+from cube.model.network.ingress import HEALTH_PATH, INGRESS_JOB
 from tests.faults.cluster import Agent
 from tests.faults.draining import Service, start_caller
 from tests.faults.networked import Networked, add_server, networked
+from tests.faults.networks import CLIENTS
 from tests.faults.proxies import IMAGE, UNVERIFIED_TLS, import_proxy
 from tests.support.logins import ANN, BOB, authorization, in_label
 from tests.support.programs import require
@@ -129,6 +130,12 @@ services:
       traefik.http.middlewares.office.ipallowlist.sourcerange: OFFICE, 128.0.0.0/1
       traefik.http.services.api.loadbalancer.server.port: 50051
       traefik.http.services.api.loadbalancer.server.scheme: h2c
+"""
+
+DIRECT = """
+name = "direct"
+type = "service"
+groups.web = {{ image = "busybox", count = 0, ingress = "{address}", ports.http.target = 80 }}
 """
 
 
@@ -369,6 +376,53 @@ def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop:
     early |= authorization("bob")
     assert {task_of(early, site) for site in club} == {first}
     cluster.cube("rm", "--yes", "club")
+
+
+def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(shop: Shop) -> None:
+    cluster, drained = shop.cluster, shop.cluster.agents[1]
+
+    def from_balancer(agent: Agent, path: str) -> tuple[int, str] | None:
+        with contextlib.closing(http.client.HTTPConnection(HOST)) as connection:
+            try:
+                connection.sock = cluster.network.dial(agent.host, 80, 10)
+                connection.request("GET", path, headers={"X-Forwarded-Proto": "https"})
+                answer = connection.getresponse()
+                return answer.status, answer.read().decode().strip()
+            except (OSError, http.client.HTTPException):
+                return None
+
+    def wait_for_check(*wanted: tuple[int, str]) -> None:
+        cluster.wait_for(
+            f"the checks say {wanted}",
+            lambda: tuple(from_balancer(one, HEALTH_PATH) for one in cluster.agents) == wanted,
+        )
+
+    ok, served = (200, "ok"), (200, shop.text)
+    wait_for_check(ok, ok)
+    assert from_balancer(drained, "/") == (308, "")
+    cluster.cube("cluster", "settings", f"ingress_trusted_proxies={CLIENTS}")
+    # An address is a name that leads to this node without a name server.
+    file = shop.directory / "direct.toml"
+    file.write_text(DIRECT.format(address=drained.host))
+    cluster.cube("run", "--detach", str(file))
+    cluster.wait_for("the balancer is served", lambda: from_balancer(drained, "/") == served)
+    cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1h", "n2")
+    try:
+        wait_for_check(ok, (503, "this node is out of service"))
+        problem = f"{drained.host} leads to a node that is out of service: n2"
+        cluster.wait_for("it is reported", lambda: problem in cluster.cube("status"))
+        cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1s", "n2")
+        wait_for_check(ok, (503, "this node has no healthy proxy"))
+        cluster.wait_for("it forwards", lambda: from_balancer(drained, "/") == served)
+    finally:
+        cluster.cube("node", "undrain", "n2")
+        cluster.cube("rm", "--yes", "direct")
+        cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
+    wait_for_check(ok, ok)
+    cluster.wait_for(
+        "the proxies have reloaded",
+        lambda: all(from_balancer(one, "/") == (308, "") for one in cluster.agents),
+    )
 
 
 def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
