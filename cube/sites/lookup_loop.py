@@ -13,15 +13,14 @@ from cube.model.derived import are_same
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.network.lookups import RecordLookups
 from cube.ports.clock import Clock
-from cube.sites.core.lookups import changes, queries
+from cube.sites.core.lookups import Answer, changes, queries
 
 REFRESH_MS = 30_000  # how often each name is resolved, unless there are hundreds
 STEP_S = 1.0
 QUERIES_PER_STEP_MAX = 8
 CHANGES_PER_STEP_MAX = 64
 
-# Return a name's addresses, () if it has none, or None if the resolver gives no answer.
-Resolve = Callable[[str], Awaitable[tuple[str, ...] | None]]
+Resolve = Callable[[str], Awaitable[Answer | None]]  # None means that the resolver has failed
 
 
 class LookupLoop:
@@ -45,7 +44,7 @@ class LookupLoop:
         self._clock = clock
         self._inputs: tuple[object, ...] = ()
         self._due_ms: dict[str, int] = {}  # when each name is to be resolved next
-        self._answers: dict[str, tuple[str, ...]] = {}
+        self._answers: dict[str, Answer] = {}
 
     async def run(self) -> None:
         while True:

@@ -21,12 +21,13 @@ class Lookup(msgspec.Struct, frozen=True):
     """The cluster's addresses among those of a site's host name.
 
     `has_others` means that the name also leads elsewhere, as to a CDN. Those addresses are left out,
-    because they may change all the time.
+    because they may change all the time. `alias_of` is the name at the end of its CNAME records.
     """
 
     name: str
     destinations: tuple[Destination, ...] = ()
     has_others: bool = False
+    alias_of: str = ""
 
 
 class RecordLookups(msgspec.Struct, frozen=True, tag="lookups"):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
@@ -16,8 +17,15 @@ from cube.sites.core.proxy_config import owners
 # A wildcard is resolved through a name that is unlikely to have a record of its own.
 WILDCARD_LABEL = "cube-any-name"
 
-# the addresses of each name for which the resolver has answered; empty if the name does not exist
-Answers = Mapping[str, Sequence[str]]
+
+class Answer(NamedTuple):
+    """A resolver's answer. It has no addresses if the name does not exist."""
+
+    addresses: tuple[str, ...] = ()
+    alias_of: str = ""
+
+
+Answers = Mapping[str, Answer]
 
 
 def queries(state: ClusterState) -> list[str]:
@@ -57,12 +65,11 @@ def changes(state: ClusterState, answers: Answers) -> Iterator[Lookup]:
     own = _own_addresses(state, answers) if hosts else {}
     for host in hosts:
         known = state.lookups.get(host, Lookup(host))
-        if (addresses := answers.get(_query(host))) is not None:
-            found = _lookup(host, addresses, own)
+        if (answer := answers.get(_query(host))) is not None:
+            found = _lookup(host, answer, own)
         else:
-            found = _lookup(
-                host, [one.address for one in known.destinations], own, known.has_others
-            )
+            addresses = tuple(one.address for one in known.destinations)
+            found = _lookup(host, Answer(addresses, known.alias_of), own, known.has_others)
         if found != known:
             yield found
 
@@ -79,11 +86,11 @@ def _own_addresses(state: ClusterState, answers: Answers) -> dict[str, NodeId]:
         for text in _addresses_of(node):
             if address := canonical_ip(text):
                 by_address.setdefault(address, set()).add(node.id)
-            elif not answers.get(text):
-                unresolved.add(node.id)
-            else:
-                for address in answers[text]:
+            elif addresses := answers.get(text, Answer()).addresses:
+                for address in addresses:
                     by_name.setdefault(address, set()).add(node.id)
+            else:
+                unresolved.add(node.id)
     nobody = NodeId("")
     own = {
         one.address: one.node_id if one.node_id in unresolved else nobody
@@ -98,14 +105,15 @@ def _own_addresses(state: ClusterState, answers: Answers) -> dict[str, NodeId]:
 
 
 def _lookup(
-    host: str, addresses: Sequence[str], own: Mapping[str, NodeId], has_others: bool = False
+    host: str, answer: Answer, own: Mapping[str, NodeId], has_others: bool = False
 ) -> Lookup:
     # A host's own name is often in its /etc/hosts, which says nothing about its visitors.
-    found = sorted({one for one in addresses if not is_loopback(one)})
+    found = sorted({one for one in answer.addresses if not is_loopback(one)})
     ours = [one for one in found if one in own][:DESTINATIONS_MAX]
     if not ours:
         return Lookup(host)
     # An unknown IPv6 address is probably a node's second one, and is of no use to IPv4 visitors.
     deciding = [one for one in found if ipaddress.ip_address(one).version == 4] or found
     destinations = tuple(Destination(address, own[address]) for address in ours)
-    return Lookup(host, destinations, has_others or not set(deciding).issubset(ours))
+    has_others = has_others or not set(deciding).issubset(ours)
+    return Lookup(host, destinations, has_others, answer.alias_of)

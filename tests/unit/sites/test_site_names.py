@@ -27,6 +27,7 @@ from cube.model.security.trust import TokenRole, secret_hash
 from cube.notify.core.damping import Damper
 from cube.sites import lookup_loop
 from cube.sites.adapters.resolver import resolve
+from cube.sites.core.lookups import Answer
 from cube.sites.lookup_loop import QUERIES_PER_STEP_MAX, REFRESH_MS, LookupLoop
 from cube.statemachine import snapshot
 from tests.fakes.clock import FakeClock
@@ -53,6 +54,7 @@ class World(SiteCluster):
     def __init__(self, *nodes: NodeFacts, sites: tuple[str, ...] = (SHOP,)) -> None:
         super().__init__(*nodes, sites=sites)
         self.zone: dict[str, tuple[str, ...]] | None = {}
+        self.cnames: dict[str, str] = {}
         self.asked: list[str] = []
         self.clock, self.leads, self.has_quorum = FakeClock(), True, True
         self.elect()
@@ -65,9 +67,10 @@ class World(SiteCluster):
             raise Unavailable("no quorum")
         self.do(body, actor=actor)
 
-    async def resolve(self, name: str) -> tuple[str, ...] | None:
+    async def resolve(self, name: str) -> Answer | None:
         self.asked.append(name)
-        return None if self.zone is None else self.zone.get(name, ())
+        alias_of = self.cnames.get(name, "")
+        return None if self.zone is None else Answer(self.zone.get(alias_of or name, ()), alias_of)
 
     async def point(self, *addresses: str, name: str = SHOP) -> None:
         self.zone = {**(self.zone or {}), name: addresses}
@@ -302,10 +305,13 @@ async def test_loop_wakes_up_for_the_first_site(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        (["192.0.2.2", "2001:DB8::1", "192.0.2.1", "192.0.2.2"], (A1, A2, "2001:db8::1")),
-        (socket.gaierror(socket.EAI_NONAME, ""), ()),
-        (socket.gaierror(socket.EAI_NODATA, ""), ()),
-        (UnicodeError("label too long"), ()),
+        (
+            ["192.0.2.2", "2001:DB8::1", "192.0.2.1", "192.0.2.2"],
+            Answer((A1, A2, "2001:db8::1"), "cdn.net"),
+        ),
+        (socket.gaierror(socket.EAI_NONAME, ""), Answer()),
+        (socket.gaierror(socket.EAI_NODATA, ""), Answer()),
+        (UnicodeError("label too long"), Answer()),
         (socket.gaierror(socket.EAI_AGAIN, ""), None),
         (OSError(24, "too many open files"), None),
     ],
@@ -316,7 +322,7 @@ async def test_resolver_tells_a_missing_name_from_a_missing_answer(
     def getaddrinfo(*_: object, **__: object) -> list[object]:
         if isinstance(answer, Exception):
             raise answer
-        return [(0, 0, 0, "", (address, 0)) for address in answer]
+        return [(0, 0, 0, "CDN.net", (address, 0)) for address in answer]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     assert await resolve(SHOP) == expected
