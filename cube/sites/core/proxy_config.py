@@ -427,13 +427,6 @@ def _route(
     if site.path:
         match |= path_matcher(site.path)
         steps = spelling_check(site.path) + steps
-    routes = [
-        {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]},
-        {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]},
-    ]
-    if site.agent_cas is not None:
-        hop = agent_hop(site.agent_cas, DIAL_TIMEOUT)
-        routes = [{"handle": [_proxy(site, trusted_proxies, is_pooled=False) | hop]}]
     if site.sticky:
         steps += sticky_handlers(site.sticky, _expiring)
     if site.is_h2c:
@@ -444,6 +437,9 @@ def _route(
     else:
         first = {"match": [_REPEATABLE], "handle": [_proxy(site, trusted_proxies, is_pooled=True)]}
     routes = [first, {"handle": [_proxy(site, trusted_proxies, is_pooled=False)]}]
+    if site.agent_cas is not None:
+        hop = agent_hop(site.agent_cas, DIAL_TIMEOUT)
+        routes = [{"handle": [_proxy(site, trusted_proxies, is_pooled=False) | hop]}]
     proxies = {"handler": "subroute", "routes": routes}
     return {"match": [match], "handle": [*steps, proxies], "terminal": True}
 
