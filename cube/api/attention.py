@@ -121,14 +121,14 @@ def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding
     if lost_quorum is None:
         return list(found)
     absences = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT)
-    return [
-        lost_quorum,
-        *(
-            replace(one, detail=_NO_REPLACEMENTS) if one.code in absences else one
-            for one in found
-            if one.code is not FindingCode.FAILOVER_POSSIBLE
-        ),
-    ]
+
+    def without_promise(one: Finding) -> Finding:
+        if one.code is FindingCode.SITE_DOWN and one.is_implied:
+            return replace(one, detail="Cube cannot change its DNS records without a quorum")
+        return replace(one, detail=_NO_REPLACEMENTS) if one.code in absences else one
+
+    possible = FindingCode.FAILOVER_POSSIBLE
+    return [lost_quorum, *(without_promise(one) for one in found if one.code is not possible)]
 
 
 def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:

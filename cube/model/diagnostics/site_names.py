@@ -11,6 +11,7 @@ from cube.model.cluster import ClusterState, Node, in_mesh, port_key
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
+from cube.model.network.dns import DnsName, Record
 from cube.model.network.entry import Obstacle, obstacles
 from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
 from cube.model.network.lookups import Lookup
@@ -19,7 +20,7 @@ from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 
 ADDRESSES_NAMED_MAX = 3
-_FOLLOW = "set dns_provider or ingress_address, or use a load balancer"
+_FOLLOW = "let Cube keep the DNS records (dns_provider), or use ingress_address or a load balancer"
 _REASONS = {
     Obstacle.DRAINED: "is drained",
     Obstacle.PORT_TAKEN: f"has another program on port {HTTPS_PORT}",
@@ -51,7 +52,7 @@ class SiteReach(NamedTuple):
     arrivals: tuple[Arrival, ...]
     has_others: bool
     is_floating: bool
-    spares: frozenset[NodeId] = frozenset()
+    spares: frozenset[NodeId]
 
     @property
     def is_on_one_node(self) -> bool:
@@ -64,14 +65,11 @@ def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
     if not state.lookups:
         return {}
     blocked = _blocked(state)
-    by_host = {host: _reach(state, one, blocked) for host, one in state.lookups.items()}
-    usable = [(id_, r.type) for id_, r in node_records(state.nodes).items() if id_ not in blocked]
-    for host, known in state.dns_names.items():
-        is_kept = state.settings.ingress.dns.covers(host) and not (known.foreign or known.failure)
-        if host in by_host and is_kept and known.kept:
-            kind = known.kept[0].type  # A if there are any, which most visitors need
-            spares = frozenset(id_ for id_, one in usable if one is kind)
-            by_host[host] = by_host[host]._replace(spares=spares)
+    usable = {id_: one for id_, one in node_records(state.nodes).items() if id_ not in blocked}
+    by_host = {
+        host: _reach(state, one, blocked, _spares(state, one.alias_of or host, usable))
+        for host, one in state.lookups.items()
+    }
     found = {}
     for job in state.jobs.values():
         hosts = {site.host for site in sites_of(job.spec)}
@@ -81,6 +79,18 @@ def reaches(state: ClusterState) -> dict[JobId, list[SiteReach]]:
         if known and job.listed and not job.stopped:
             found[job.id] = known
     return found
+
+
+def _spares(state: ClusterState, name: str, usable: Mapping[NodeId, Record]) -> frozenset[NodeId]:
+    known = state.dns_names.get(name, DnsName())
+    if (
+        not (state.settings.ingress.dns.covers(name) and known.kept)
+        or known.foreign
+        or known.failure
+    ):
+        return frozenset()
+    kind = known.kept[0].type  # A if there are any, which most visitors need
+    return frozenset(id_ for id_, one in usable.items() if one.type is kind)
 
 
 def _blocked(state: ClusterState) -> dict[NodeId, Obstacle]:
@@ -99,7 +109,12 @@ def _blocked(state: ClusterState) -> dict[NodeId, Obstacle]:
     return {id_: one for id_, one in found.items() if matters(state.nodes[id_], one)}
 
 
-def _reach(state: ClusterState, lookup: Lookup, blocked: Mapping[NodeId, Obstacle]) -> SiteReach:
+def _reach(
+    state: ClusterState,
+    lookup: Lookup,
+    blocked: Mapping[NodeId, Obstacle],
+    spares: frozenset[NodeId],
+) -> SiteReach:
     settings, arrivals = state.settings.ingress, []
     has_others, is_floating = lookup.has_others, False
     for one in lookup.destinations:
@@ -111,7 +126,7 @@ def _reach(state: ClusterState, lookup: Lookup, blocked: Mapping[NodeId, Obstacl
             has_others = True  # a load balancer has taken the address over
         else:
             arrivals.append(Arrival(one.address, None, Obstacle.DOWN))
-    return SiteReach(lookup.name, tuple(arrivals), has_others, is_floating)
+    return SiteReach(lookup.name, tuple(arrivals), has_others, is_floating, spares)
 
 
 def site_findings(state: ClusterState) -> Iterator[Finding]:
@@ -155,10 +170,7 @@ def _lone(state: ClusterState, site: SiteReach) -> list[Arrival]:
 
 
 def _explain_dead(arrivals: Sequence[Arrival]) -> str:
-    return (
-        f"visitors who are sent to {_named(arrivals)} get no answer; change the DNS records, or "
-        "set dns_provider to have Cube change them"
-    )
+    return f"visitors who are sent to {_named(arrivals)} get no answer until the DNS records change"
 
 
 def _explain_unfit(arrivals: Sequence[Arrival]) -> str:

@@ -16,11 +16,12 @@ from cube.model import commands as c
 from cube.model.cluster import NodeFacts, port_key
 from cube.model.diagnostics.site_names import site_findings
 from cube.model.errors import Unavailable
-from cube.model.findings import describe
+from cube.model.findings import Finding, FindingCode, describe
 from cube.model.ids import NodeId
 from cube.model.job import PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import Mesh
+from cube.model.network.dns import DnsName, DnsSettings, address_record
 from cube.model.outcome import Done
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
@@ -225,6 +226,19 @@ async def test_dashboards_name_is_reported_as_a_site_of_the_proxies() -> None:
     assert [describe(one).command for one in site_findings(world.state)] == [
         "cube why cube-ingress"
     ]
+
+
+async def test_alias_of_a_name_that_cube_keeps_follows_the_nodes_only_with_a_quorum() -> None:
+    world, kept = World(), (address_record(A2),)
+    world.set(dns=DnsSettings("rfc2136", "example.org"))
+    world.state = replace(world.state, dns_names={"example.org": DnsName(kept, kept)})
+    world.cnames[SHOP] = "example.org"
+    await world.point(A2, name="example.org")
+    assert world.said() == []
+    world.mark()
+    found = list(site_findings(world.state))
+    assert "visitors follow within the TTL" in shown(found, None)[0].detail
+    assert "without a quorum" in shown(found, Finding(FindingCode.NO_QUORUM, "n1"))[1].detail
 
 
 async def test_cluster_of_one_has_nothing_to_report() -> None:

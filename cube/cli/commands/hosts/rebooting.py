@@ -11,7 +11,12 @@ from cube.cli.commands.hosts import health, remote, rolling
 from cube.cli.commands.hosts.rolling import Step
 from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.commands.jobs.plan_lose import print_verdict
-from cube.cli.commands.nodes.drain import DEADLINE_GRACE_S, DrainWatch, displaced
+from cube.cli.commands.nodes.drain import (
+    DEADLINE_GRACE_S,
+    DrainWatch,
+    displaced,
+    wait_for_balancers,
+)
 from cube.cli.commands.nodes.drain_volumes import DrainVolumes
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
@@ -137,6 +142,7 @@ def _drain(settings: Settings, step: Step) -> None:
     volumes = DrainVolumes(client, plan, has_hard_limit=settings.timeout_s is not None)
     note(f"{node.name}: draining")
     client.drain(node.id, deadline)
+    drained_at = time.monotonic()
     limit_s = settings.timeout_s or DEADLINE_S + DEADLINE_GRACE_S
     # If nothing can move, waiting for the deadline would only prolong the outage.
     if volumes.waiting or any(move.node for job in plan.jobs for move in job.moves):
@@ -149,6 +155,7 @@ def _drain(settings: Settings, step: Step) -> None:
             note(f"  waiting for {listed(names, NAMED_MAX)} to finish")
         time.sleep(POLL_S)
     wait_for_visitors(client, node.id, settings.timeout_s)
+    wait_for_balancers(client, drained_at, settings.timeout_s)
 
 
 def _finishing(client: Client, node_id: str) -> list[str]:

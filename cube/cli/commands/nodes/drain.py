@@ -5,6 +5,7 @@ They show the progress of the drain and warn about tasks that cannot be placed o
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -39,6 +40,7 @@ DEADLINE_GRACE_S = 300.0
 # it.
 EXPLAIN_AFTER_S = 10.0
 EXPLAIN_EVERY_S = 5.0
+BALANCER_WAIT_S = 30.0  # enough for three failed health checks, ten seconds apart
 
 
 def displaced(found: NodePlanView) -> tuple[str, ...]:
@@ -353,6 +355,14 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     note(f"next: cube node undrain {changed.name}   cube node rm {changed.name} once it is down")
 
 
+def wait_for_balancers(client: Client, drained_at: float, timeout_s: float | None) -> None:
+    """Give trusted load balancers time to see the health check fail. `drained_at` is monotonic."""
+    left_s = drained_at + min(BALANCER_WAIT_S, timeout_s or BALANCER_WAIT_S) - time.monotonic()
+    if left_s > 0 and client.settings().ingress_trusted_proxies and len(client.nodes()) > 1:
+        note(f"  waiting {math.ceil(left_s)}s for load balancers to notice")
+        time.sleep(left_s)
+
+
 def _watch_drain(
     settings: Settings,
     node: NodeChanged,
@@ -364,13 +374,14 @@ def _watch_drain(
     from cube.cli.waiting.watching import display, retry_during_outages
     from cube.model.units import parse_duration_ms
 
-    shown = display(settings)
+    shown, drained_at = display(settings), time.monotonic()
     retry_during_outages(settings, settings.client, shown.pause)
     limit_s = settings.timeout_s or parse_duration_ms(deadline) / 1000 + DEADLINE_GRACE_S
     watch = DrainWatch(settings.client, node.id, node.name, limit_s, shown, volumes)
     try:
         left = watch.until_empty(known_unplaced)
         wait_for_visitors(settings.client, node.id, settings.timeout_s)
+        wait_for_balancers(settings.client, drained_at, settings.timeout_s)
     except KeyboardInterrupt:
         shown.interrupted()
         note(f"stopped watching; {node.name} keeps draining. next: cube node show {node.name}")

@@ -11,12 +11,14 @@ import pytest
 
 from cube.cli.commands.hosts import health, planning, rebooting, rolling, upgrading
 from cube.cli.commands.hosts.survey import Host, Member
+from cube.cli.commands.nodes import drain
 from cube.cli.exits import TIMED_OUT, CommandError
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.ssh import Destination
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
+from tests.fakes.clock import FakeTime
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import cube
@@ -133,6 +135,25 @@ async def test_interrupted_reboot_ends_only_its_own_drain(
         assert (await ask(api, lambda client: client.node("n1"))).draining == was_draining
     assert "to continue: cube host reboot n1" in done.err
     assert ("cube node undrain n1" in done.err) == was_draining
+
+
+@pytest.mark.usefixtures("claims")
+@pytest.mark.parametrize("words", ["host reboot n1 --yes", "node drain n1"])
+@pytest.mark.parametrize("trusted", ["", "192.0.2.7"])
+async def test_drain_gives_trusted_balancers_time_to_notice(
+    words: str, trusted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    clock = FakeTime()
+    for module in (drain, rebooting):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(rebooting, "_restart", interrupt)
+    async with served(three_nodes()) as api:
+        await cube(api, f"cluster settings ingress_trusted_proxies={trusted}")
+        done = await cube(api, words)
+    assert ("for load balancers to notice" in done.err) == (clock.at_s >= 30) == bool(trusted)
 
 
 @pytest.mark.usefixtures("claims")
