@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ
+from cube.model.protection import removals
 from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.volumes import storage_changes
 from cube.model.units import plural
@@ -63,6 +64,7 @@ def prepare(
         if is_harmless
         else tuple(signs_of_unrelated_job(job, origin, new.groups)),
         losses=(
+            *removals(old, new, only_whole=True),
             *reverted_edits(job.edits, old, new),
             *storage_changes(old, new),
             *abandoned_data(old, new, anonymous),

@@ -13,13 +13,19 @@ from cube.model.middlewares import Guard, guards_of
 from cube.model.network.ingress import SiteName, covering_site, sites_of
 from cube.model.units import listed
 
+_NO_LOGIN, _NO_ALLOW_LIST = "removes the login of", "removes the allow list of"
 
-def removals(old: JobSpec, new: JobSpec) -> list[str]:
-    """Return a `path: message` sentence for each URL that `new` protects less than `old` does."""
+
+def removals(old: JobSpec, new: JobSpec, *, only_whole: bool = False) -> list[str]:
+    """Return a `path: message` sentence for each URL that `new` protects less than `old` does.
+
+    `only_whole` omits the routine changes, which are other users and more addresses.
+    """
     return [
         f"groups.{group}: {change} https://{place}"
         for place, group, before, after in _shared_places(old, new)
         for change in _weakenings(before, after)
+        if not only_whole or change in (_NO_LOGIN, _NO_ALLOW_LIST)
     ]
 
 
@@ -54,10 +60,10 @@ def _shared_places(
 def _weakenings(before: Sequence[Guard], after: Sequence[Guard]) -> Iterator[str]:
     old, new = ({one.login.secret for one in side if one.login} for side in (before, after))
     if old - new:
-        yield "changes who can log in to" if new else "removes the login of"
+        yield "changes who can log in to" if new else _NO_LOGIN
     lists = [one.allow for one in after if one.allow]
     if not all(any(_is_within(mine, one.allow) for mine in lists) for one in before if one.allow):
-        yield "allows more addresses to reach" if lists else "removes the allow list of"
+        yield "allows more addresses to reach" if lists else _NO_ALLOW_LIST
 
 
 def _is_within(inner: Sequence[str], outer: Sequence[str]) -> bool:

@@ -280,6 +280,15 @@ def test_notice_names_the_protection_that_a_new_version_drops(
     assert notices(old, new, LEVEL) == [f"groups.web: {text}" for text in expected]
 
 
+async def test_client_must_ask_before_a_login_is_removed_but_not_before_a_list_grows() -> None:
+    async with served() as api:
+        await api.client.put("/v1/secrets/staff", json={"value": ANN})
+        api.world.submit(shop(LOGIN, allow("10.0.0.1")))
+        async with api.client.post("/v1/jobs/prepare", json=render(shop(allow("10.0.0.2")))) as got:
+            losses = (await got.json())["losses"]
+    assert losses == ["groups.web: removes the login of https://a.org"]
+
+
 @pytest.mark.parametrize(
     ("ports", "is_bypass"),
     [
