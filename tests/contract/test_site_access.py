@@ -104,6 +104,7 @@ async def ask(
             URL(start + path, encoded=True),
             headers=headers,
             data=body,
+            allow_redirects=False,
             **({} if is_plain else TO_SHOP),
         ) as got,
     ):
@@ -140,7 +141,8 @@ async def test_login_also_applies_to_a_balancer_that_ends_tls(
 ) -> None:
     await load(caddy, site(tasks[0], LOGIN), trusted=TRUSTED)
     for headers, status in (({}, 401), (authorization("ann"), 200)):
-        assert (await ask(caddy, "/", headers, source=BALANCER, is_plain=True)).status == status
+        sent = headers | {"X-Forwarded-Proto": "https"}
+        assert (await ask(caddy, "/", sent, source=BALANCER, is_plain=True)).status == status
 
 
 @pytest.mark.promise("P3")

@@ -21,6 +21,7 @@ from urllib.parse import unquote
 
 import pytest
 
+from cube.compose.project import Composed
 from cube.model.network.ingress import sites_of
 from cube.model.security.logins import parse_users
 from cube.sites.core.proxy_config import Site
@@ -82,30 +83,38 @@ LAYOUTS: dict[str, tuple[list[Router], str]] = {
 }
 
 
-def routers() -> Iterator[tuple[str, Router]]:
-    for host, (listed, _) in LAYOUTS.items():
-        for number, router in enumerate(listed):
+def routers(*hosts: str) -> Iterator[tuple[str, Router]]:
+    for host in hosts:
+        for number, router in enumerate(LAYOUTS[host][0]):
             name = f"{host.removesuffix('.org')}{number}"
             yield name, router._replace(rule=router.rule.replace("HOST", host))
 
 
-def cube_document(caddy: CaddyProcess, backends: dict[str, str]) -> bytes:
+def converted(host: str, backends: dict[str, str]) -> Composed:
     labels = {name: {"traefik.http.services.s.loadbalancer.server.port": "80"} for name in backends}
     for name, kinds in MIDDLEWARES.items():
         [(kind, options)] = kinds.items()
         for key, value in options.items():
             labels["web"][f"traefik.http.middlewares.{name}.{kind}.{key}"] = in_label(value)
-    for name, router in routers():
+    for name, router in routers(host):
         options = {"rule": router.rule, "tls": "true", "priority": str(router.priority)}
         for key, value in (options | {"middlewares": router.middleware}).items():
             labels[router.service][f"traefik.http.routers.{name}.{key}"] = value
     services = {name: {"image": "app", "labels": found} for name, found in labels.items()}
-    project = composed({"services": services})
-    spec, sites = project.spec, []
-    for site, name in sorted(sites_of(spec).items(), key=lambda item: -len(item[0].path)):
-        steps = tuple(step for step in spec.groups[name].middlewares if step.applies_to(str(site)))
-        sites.append(Site(site.host, site.path, "shop", name, (backends[name],), False, steps))
-    users = {value.ref.name: parse_users(value.data) for value in project.to_store}
+    return composed({"services": services})
+
+
+def cube_document(caddy: CaddyProcess, backends: dict[str, str]) -> bytes:
+    sites, users = [], {}
+    for host in LAYOUTS:  # one project could not have so many sites
+        project = converted(host, backends)
+        users |= {value.ref.name: parse_users(value.data) for value in project.to_store}
+        for site, name in sorted(
+            sites_of(project.spec).items(), key=lambda item: -len(item[0].path)
+        ):
+            own = project.spec.groups[name].middlewares
+            steps = tuple(step for step in own if step.applies_to(str(site)))
+            sites.append(Site(site.host, site.path, "shop", name, (backends[name],), False, steps))
     return caddy.document(*sites, users={"shop": users})
 
 
@@ -119,7 +128,7 @@ def traefik_config(backends: dict[str, str]) -> dict[str, object]:
         "routers": {
             name: {"rule": one.rule, "service": one.service, "priority": one.priority, "tls": {}}
             | ({"middlewares": [one.middleware]} if one.middleware else {})
-            for name, one in routers()
+            for name, one in routers(*LAYOUTS)
         },
     }
 
