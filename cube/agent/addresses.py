@@ -20,6 +20,7 @@ import msgspec
 
 from cube.config import Config
 from cube.config.settings import LOOPBACK
+from cube.host.interfaces import floating_addresses
 from cube.host.machine import own_addresses
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.addresses import is_loopback, is_private, is_unspecified, split_address
@@ -55,7 +56,10 @@ class Host(Protocol):
 
 
 class SystemHost:
-    """The `Host` implementation that queries the local operating system."""
+    """The `Host` implementation that queries the local operating system.
+
+    The floating address does not count as the host's, because it may move at any time.
+    """
 
     def __init__(self) -> None:
         # Without a name server, each lookup takes seconds to fail.
@@ -77,7 +81,7 @@ class SystemHost:
                 probe.bind((address, 0))
             except OSError:
                 return False
-        return True
+        return address not in floating_addresses()
 
     def is_neighbour(self, address: str) -> bool:
         # A default route over a point-to-point link makes every address look close.
@@ -89,10 +93,12 @@ class SystemHost:
                 probe.connect((address, 9))  # connecting a UDP socket sends no packets
             except OSError:
                 return ""
-            return str(probe.getsockname()[0])
+            source = str(probe.getsockname()[0])
+        return "" if source in floating_addresses() else source
 
     def address(self) -> str:
-        return self.source_towards(DEFAULT_ROUTE_PROBE_ADDRESS) or next(iter(own_addresses()), "")
+        own = filter(self.has, own_addresses())
+        return self.source_towards(DEFAULT_ROUTE_PROBE_ADDRESS) or next(own, "")
 
 
 def _datagram_socket(address: str) -> socket.socket:

@@ -159,6 +159,7 @@ class Agent:
                 life = group.create_task(self._join_and_run(exit_stack, on_ready), name="life")
                 await stop.wait()
                 _log.info("stopping")
+                await self._networking.floating.leave()
                 life.cancel()
 
     async def _listen(self, exit_stack: AsyncExitStack) -> None:

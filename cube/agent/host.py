@@ -64,6 +64,7 @@ class NodeHost:
             level=LEVEL,
             keys=base.trust.key_facts(),
             mesh=self._networking.facts(),
+            floating=self._networking.floating.report,
             images_full=self._images.blobs.full,
             raft_name=base.records.now.raft_name,
         )

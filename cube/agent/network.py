@@ -78,6 +78,7 @@ class NodeNetworking:
             probe, self._network, lambda: self._loop.real, base.state, base.facts_changed.set
         )
         self._sites = NodeSites(base, self._remote_engine_reason)
+        self.floating = self._sites.floating
         self._egress: EgressLoop | None = None
         is_able = os.geteuid() == 0 and find("nft") and not self._remote_engine_reason()
         if is_able and not base.config.insecure:

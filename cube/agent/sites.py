@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 
 from cube.agent.base import Base
@@ -12,9 +13,11 @@ from cube.ports.cluster import SealSecret
 from cube.sites.adapters.acme.authority import AcmeAuthority
 from cube.sites.adapters.acme.preflight import HttpNameChecker
 from cube.sites.adapters.caddy import CaddyProxy
+from cube.sites.adapters.lan import LinuxLan
 from cube.sites.adapters.resolver import resolve
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
+from cube.sites.floating_loop import FloatingLoop
 from cube.sites.lookup_loop import LookupLoop
 from cube.sites.proxy_job_loop import keep_ingress
 from cube.sites.record_loop import RecordLoop
@@ -43,6 +46,18 @@ class NodeSites:
             clock=base.clock,
             why_not=why_not,
         )
+        self.floating = FloatingLoop(
+            node_id=base.node_id,
+            states=base.feed,
+            lan=LinuxLan(),
+            propose=functools.partial(base.cluster.propose, actor=""),
+            clock=base.clock,
+            on_report=base.facts_changed.set,
+        )
+
+    async def _keep_floating_address(self) -> None:
+        await self._base.feed.caught_up.wait()
+        await self.floating.run()
 
     def loops(self, node: Node) -> Loops:
         base, propose = self._base, node.proposer.propose
@@ -69,6 +84,7 @@ class NodeSites:
         records = RecordLoop(base.feed, propose, base.dns, base.clock)
         return {
             "proxy": self.loop.run(),
+            "floating": node.supervisor.keep_running("floating", self._keep_floating_address),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),

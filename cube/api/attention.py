@@ -42,6 +42,7 @@ from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.floating_status import address_findings
 from cube.sites.core.record_status import has_troubled_name, record_findings
 
 # jobs whose empty slots are explained; each explanation examines every node
@@ -80,6 +81,7 @@ def findings(
         *_of_certificates(state, now_ms),
         *site_findings(state),
         *record_findings(state),
+        *address_findings(state),
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
     ]
@@ -161,6 +163,8 @@ def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:
             return any(record.job == job.name for record in records)
         case FindingCode.DNS_FAILED | FindingCode.DNS_FOREIGN:
             return has_troubled_name(state, job, finding.code)
+        case FindingCode.FLOATING_ADDRESS:
+            return any(group.ingress for group in job.spec.groups.values())
         case FindingCode.CERTIFICATE:
             return finding.name == job.name
         case _:

@@ -27,6 +27,7 @@ from cube.model.network.published import is_published
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
 from cube.model.views.cluster import (
+    FloatingAddressView,
     GossipMemberView,
     LeaderView,
     MemberCounts,
@@ -48,6 +49,7 @@ from cube.model.views.why import (
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron
+from cube.sites.core.floating_status import holder_of
 
 # the maximum number of runs that the state keeps for one job
 RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX
@@ -310,7 +312,14 @@ def status_view(
                 default=0,
             )
         ),
+        floating_address=_floating_address_view(state, status),
     )
+
+
+def _floating_address_view(state: ClusterState, status: LogStatus) -> FloatingAddressView | None:
+    address = state.settings.ingress.address
+    holder = holder_of(state) if status.quorum else None  # without one, no lease is renewed
+    return FloatingAddressView(address, holder.name if holder else None) if address else None
 
 
 def leader_view(status: LogStatus, nodes: Mapping[str, Node]) -> LeaderView | None:

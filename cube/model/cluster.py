@@ -33,6 +33,7 @@ from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.dns import DnsName
+from cube.model.network.floating import NO_LEASE, AddressLease, AddressReport
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Lookup
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
@@ -129,6 +130,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     level: int = 1  # highest feature level that the node's release supports (model.levels)
     local: str = ""  # the host's own address if it is behind NAT; read it through `local_host`
     public: str = ""  # the value of --public; read it through `public_host`
+    floating: AddressReport | None = None  # None while there is no floating address
 
     @property
     def local_host(self) -> str:
@@ -471,6 +473,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     kept_addresses: Map[int, Map[int, KeptAddress]] = Map()
     apps: dict[str, App] = {}  # apps, keyed and sorted by name
     notifications: Notifications = NO_NOTIFICATIONS
+    address_lease: AddressLease = NO_LEASE  # the lease of the floating address
     outcomes: Map[CommandId, RememberedOutcome] = Map()
     outcome_first: int = 0  # sequence number of the oldest remembered outcome
     outcome_next: int = 0

@@ -26,6 +26,7 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
     # image_removed | time_corrected | repository_check_done | repository_check_failed |
     # notify_added | notify_removed |
     # dns_changed | dns_taken_over |
+    # address_taken | address_released |
     # volume_KIND_STEP, such as volume_move_done (see model.storage.operations)
     kind: str
     name: str = ""

@@ -24,6 +24,7 @@ class FindingCode(enum.StrEnum):
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is the failover's id
     SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
+    FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
     ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
     TASKS_DOWN = "tasks_down"  # the job; no other code explains why its tasks do not serve
@@ -174,6 +175,10 @@ def describe(finding: Finding) -> Description:
         case FindingCode.NODE_SILENT:
             why = detail or "if it stays silent, its tasks are placed on other nodes"
             return Description(f"{subject} is not responding", why, *node)
+        case FindingCode.FLOATING_ADDRESS:
+            who = f"only {finding.name}" if finding.name else "no node"
+            summary = f"{who} can hold the floating address {subject}"
+            return Description(summary, detail, "cube cluster settings", "cluster")
         case FindingCode.DISK_FULL:
             summary = f"the disk of {subject} is nearly full"
             return Description(summary, detail, f"cube node gc {subject}", node[1])

@@ -49,6 +49,8 @@ OLDEST_RELEASE = "0.3.0"
 OLDEST_LEVEL = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER` after OLDEST_LEVEL.
 SINCE: dict[str, int] = {
+    "AddressLease": 5,
+    "AddressReport": 5,
     "AdoptVolume": 5,
     "AnnounceShutdown": 5,
     "ApplyPlan.pulls": 5,
@@ -72,6 +74,7 @@ SINCE: dict[str, int] = {
     "FindingCode.DNS_FAILED": 5,
     "FindingCode.DNS_FOREIGN": 5,
     "FindingCode.ENGINE_DOWN": 5,
+    "FindingCode.FLOATING_ADDRESS": 5,
     "FindingCode.OUT_OF_MEMORY": 5,
     "FindingCode.RUN_STUCK": 5,
     "FindingCode.SITE_AT_RISK": 5,
@@ -84,6 +87,7 @@ SINCE: dict[str, int] = {
     "GroupSpec.ingress_h2c": 5,
     "GroupSpec.ingress_sticky_cookie": 5,
     "GroupSpec.time_limit_ms": 5,
+    "Hindrance": 5,
     "IngressSettings.address": 5,
     "IngressSettings.dns": 5,
     "IngressSettings.dashboard_site": 5,
@@ -92,6 +96,7 @@ SINCE: dict[str, int] = {
     "JobVersion.platforms": 5,
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
+    "LeaseAddress": 5,
     "Lookup": 5,
     "Middleware.allow": 5,
     "Middleware.basic_auth": 5,
@@ -100,6 +105,7 @@ SINCE: dict[str, int] = {
     "Node.dns_until_ms": 5,
     "Node.engine_down_at_ms": 5,
     "Node.shutdown": 5,
+    "NodeFacts.floating": 5,
     "NodeFacts.local": 5,
     "NodeFacts.public": 5,
     "NoteTokenUse": 5,
@@ -127,6 +133,7 @@ SINCE: dict[str, int] = {
     "Shutdown": 5,
     "SiteCertificate.by_dns": 5,
     "SiteCertificate.txt_values": 5,
+    "Snapshot.address_lease": 5,
     "Snapshot.dns_names": 5,
     "Snapshot.kept_addresses": 5,
     "Snapshot.lookups": 5,

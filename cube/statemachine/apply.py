@@ -16,6 +16,7 @@ from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, Reme
 from cube.model.commands.storage import AdoptVolume, ReportVolumes
 from cube.model.events import Event
 from cube.model.network.dns import RecordDnsNames, TakeOverRecords
+from cube.model.network.floating import LeaseAddress
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
@@ -47,6 +48,7 @@ from cube.statemachine.handlers import (
     deployments,
     dns,
     failovers,
+    floating,
     jobs,
     join_tokens,
     levels,
@@ -156,6 +158,7 @@ _ClusterCommand = (
     | RecordStandbyRound
     | FenceFailover
     | AcknowledgeFailover
+    | LeaseAddress
 )
 
 
@@ -257,6 +260,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return standbys.change(draft, body)
         case FenceFailover() | AcknowledgeFailover():
             return failovers.change(draft, body)
+        case LeaseAddress():
+            return floating.lease(draft, body)
         case c.InitCluster():
             return _init(draft, body)
         case c.ChangeSettings():
@@ -339,6 +344,8 @@ def _start_rebalance(draft: Draft) -> Outcome:
 
 def _remember(state: ClusterState, command: c.Command, outcome: Outcome) -> ClusterState:
     """Record the outcome under the command's id, and evict the oldest outcome if there are too many."""
+    if isinstance(command.body, LeaseAddress):
+        return state  # its serial prevents repeats, and one a second would evict all others
     sequence = state.outcome_next
     first = state.outcome_first
     outcomes = state.outcomes.set(

@@ -54,6 +54,7 @@ class Draft:
         self.storage = state.storage
         self.notifications = state.notifications
         self.dns_names = state.dns_names
+        self.address_lease = state.address_lease
         self.specs_bytes = state.specs_bytes
         self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
@@ -522,6 +523,7 @@ class Draft:
             storage=self.storage,
             notifications=self.notifications,
             dns_names=self.dns_names,
+            address_lease=self.address_lease,
             specs_bytes=self.specs_bytes,
             specs_bytes_max=self.specs_bytes_max,
             index=self.index,

@@ -33,6 +33,7 @@ from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.network.dns import DnsName
+from cube.model.network.floating import NO_LEASE, AddressLease
 from cube.model.network.lookups import Lookup
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
@@ -64,6 +65,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     storage: Storage = NO_STORAGE
     notifications: Notifications = NO_NOTIFICATIONS
     dns_names: dict[str, DnsName] = {}
+    address_lease: AddressLease = NO_LEASE
     specs_bytes_max: int = 0
     index: int
     term: int
@@ -120,6 +122,7 @@ def dump_slices(
         "storage": state.storage,
         "notifications": state.notifications,
         "dns_names": state.dns_names,
+        "address_lease": state.address_lease,
         "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
@@ -210,6 +213,7 @@ def load(data: bytes) -> ClusterState:
         storage=snapshot.storage,
         notifications=snapshot.notifications,
         dns_names=snapshot.dns_names,
+        address_lease=snapshot.address_lease,
         specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,

@@ -43,6 +43,7 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   the disk                                  FakeDisk                    disk.py
   a node's keys                             keyring(), stored_values()  keys.py
   the proxy that serves sites               FakeSiteProxy               site_proxy.py
+  the LAN of the floating address           FakeLan, FakeLanHost        lan.py
   the issuer of site certificates           FakeAuthority               authority.py
   a DNS provider                            FakeDnsProvider             dns_provider.py
   the delivery of notifications             FakeSender                  sender.py

@@ -55,7 +55,9 @@ class Visitor:
         name_server: tuple[str, int] | None = None,
         address: str = "",
         tls: ssl.SSLContext = UNVERIFIED_TLS,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> None:
+        self._connect_timeout_s = connect_timeout_s
         self.address = address  # set it to choose among the name's addresses
         self._network, self._host, self._name_server, self._tls = network, host, name_server, tls
         self._records: list[str] = []
@@ -86,7 +88,7 @@ class Visitor:
             self.address = addresses[0]
         connection = http.client.HTTPConnection(self._host)
         with (
-            self._network.dial(self.address, 443, CONNECT_TIMEOUT_S) as plain,
+            self._network.dial(self.address, 443, self._connect_timeout_s) as plain,
             contextlib.closing(connection),
         ):
             plain.settimeout(ANSWER_TIMEOUT_S)

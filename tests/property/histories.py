@@ -36,6 +36,7 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network import dns
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
+from cube.model.network.floating import LeaseAddress
 from cube.model.notifications import SendError, SendFailure
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown, ShutdownStep
@@ -641,6 +642,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.SetNodeStatus, term, NODES, st.sampled_from(NodeStatus), st.just("")),
         st.builds(AnnounceRestart, NODES, st.sampled_from([0, 1_000, 60_000])),
         st.builds(AnnounceShutdown, NODES, st.sampled_from(ShutdownStep), st.tuples(task_ids())),
+        st.builds(LeaseAddress, st.just(""), NODES, st.sampled_from([0, 4_500]), st.integers(0, 2)),
         st.builds(c.SetEligibility, NODES, st.booleans()),
         st.builds(c.SetDrain, NODES, st.none() | st.integers(-1, 10)),
         st.builds(

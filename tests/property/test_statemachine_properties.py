@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from cube.model.encoding import codec
 from cube.model.ids import CommandId
 from cube.model.levels import OLDEST_LEVEL, SINCE, features_used, usable
 from cube.model.lifecycle import may_move
+from cube.model.network.floating import LeaseAddress
 from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.apply import apply
 from cube.statemachine.content import content_digest
@@ -93,6 +94,9 @@ def test_applying_a_command_a_second_time_has_no_effect(
 ) -> None:
     state = run(entries)
     repeated = data.draw(st.sampled_from(entries))
+    # Leases are not remembered, because their serials prevent repeats.
+    same_id = [entry.command for entry in entries if entry.command.id == repeated.command.id]
+    assume(not any(isinstance(command.body, LeaseAddress) for command in same_id))
     # the outcome of the first command that used this id
     first = state.outcomes[repeated.command.id]
     step = apply(state, c.Entry(state.index + 1, 2, state.now_ms + 5, repeated.command))

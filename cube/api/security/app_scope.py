@@ -116,6 +116,7 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         now_ms=state.now_ms,
         nodes=state.nodes,
         node_names=state.node_names,
+        address_lease=state.address_lease,
         reserved=state.reserved,
         task_numbers=state.task_numbers,
         apps={app: record},

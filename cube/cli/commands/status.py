@@ -55,6 +55,10 @@ def _print_cluster(settings: Settings, client: Client) -> None:
         f"lag {cluster.commit_index - cluster.applied_index}"
     )
     _print_reserved_resources(nodes)
+    if floating := cluster.floating_address:
+        out(
+            f"Floating address {floating.address} on {floating.node or style.paint('no node', 'red')}"
+        )
     if cluster.last_backup_at:
         out(f"Last backup {age(cluster.last_backup_at)} ago")
     if jobs:

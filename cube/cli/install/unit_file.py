@@ -26,12 +26,12 @@ LockPersonality=yes
 RestrictRealtime=yes
 RestrictSUIDSGID=yes
 RestrictNamespaces=net
-RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK AF_PACKET
 SystemCallArchitectures=native
 SystemCallFilter=~@clock @cpu-emulation @module @mount @obsolete @raw-io @reboot @swap
 SystemCallErrorNumber=EPERM
 """
-# NET_ADMIN and NET_RAW are for ip, nft, iptables and WireGuard. SYS_PTRACE is for finding the
+# NET_ADMIN and NET_RAW are for ip, nft, iptables, WireGuard and ARP. SYS_PTRACE is for finding the
 # program that is using a port. SYS_RESOURCE is for raising the open-file limit and lowering the OOM
 # score. SYS_ADMIN is for network namespaces, which the path probe and container filters use. The
 # rest are for managing the files and processes of tasks.

@@ -89,6 +89,7 @@ from cube.model.commands.trust import (
 )
 from cube.model.ids import CommandId
 from cube.model.network.dns import RecordDnsNames, TakeOverRecords
+from cube.model.network.floating import LeaseAddress
 from cube.model.network.lookups import RecordLookups
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown
 from cube.model.security.apps import ChangeApp
@@ -206,6 +207,7 @@ Body = (
     | ReportVolumes
     | AdoptVolume
     | AnnounceShutdown
+    | LeaseAddress
     | StartVolumeOperation
     | AdvanceVolumeOperation
     | ForgetVolumeCopy

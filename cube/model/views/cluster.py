@@ -52,6 +52,13 @@ class CallerView(msgspec.Struct, frozen=True):
     app: str = ""
 
 
+class FloatingAddressView(msgspec.Struct, frozen=True):
+    """The floating address. `node` is the name of its holder, or null if no node holds it."""
+
+    address: str
+    node: str | None
+
+
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str
     cluster_name: str
@@ -67,6 +74,7 @@ class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     last_backup_at: str | None = None
     caller: CallerView | None = None
+    floating_address: FloatingAddressView | None = None
 
 
 class ReadyView(msgspec.Struct, frozen=True):

@@ -300,6 +300,8 @@ def agent_ports(state: ClusterState, node_id: NodeId) -> tuple[AgentPort, ...]:
                     found.add(AgentPort(address, protocol, port, is_here))
                 if facts.local:  # hosts behind NAT may also share a private network
                     found.add(AgentPort(facts.local, protocol, port, is_here))
+                if facts.floating:  # the holder's agent may listen on all its addresses
+                    found.add(AgentPort(facts.floating.address, protocol, port, is_here))
     return tuple(sorted(found))
 
 

@@ -25,6 +25,7 @@ DELAYS_MS = {
     FindingCode.FAILOVER_POSSIBLE: 0,
     FindingCode.FAILED_OVER: 0,
     FindingCode.SITE_DOWN: 0,  # in the message about the node
+    FindingCode.FLOATING_ADDRESS: 20_000,
     FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,
     FindingCode.TASKS_DOWN: 40_000,
@@ -228,6 +229,7 @@ def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
             | FindingCode.DISK_FULL
             | FindingCode.DNS_FAILED
             | FindingCode.DNS_FOREIGN
+            | FindingCode.FLOATING_ADDRESS
         ):
             return None
         case FindingCode.WARNING:

@@ -110,6 +110,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     """Change the cluster's settings. Omitted settings keep their current values."""
     body, data = await read_json(call, SettingsBody)
     _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
+    _check_unused(call.state, body.ingress_address)
     if body.dns_provider is not None or body.dns_zone is not None:
         await call.catch_up()
         await _check_zone(call, _dns(call.state.settings.ingress.dns, body))
@@ -285,6 +286,20 @@ def _floating_address(text: str) -> str:
         problem = f"must be an unused address of the hosts' LAN, such as 192.168.1.50, or {OFF}"
         raise invalid("ingress_address", problem)
     return text
+
+
+def _check_unused(state: ClusterState, address: str | None) -> None:
+    """Raise Problem if the cluster already uses the floating address. Nodes check the rest."""
+    if not address or address == OFF:
+        return
+    for node in state.nodes.values():
+        if address in (node.facts.advertise, node.facts.local):
+            raise invalid("ingress_address", f"is the address of {node.name}; choose an unused one")
+    range_ = state.settings.network.range
+    if range_ and ipaddress.ip_address(address) in ipaddress.ip_network(range_):
+        raise invalid(
+            "ingress_address", f"is in the tasks' network {range_}, not in the hosts' LAN"
+        )
 
 
 def _trusted_proxies(text: str) -> tuple[str, ...]:

@@ -128,6 +128,10 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
             if one.status is DnsStatus.OUTSIDE:
                 note(f"warning: {one.name}: {one.message}")
         note("next: cube dns ls")
+    if "ingress_address" in given and shown.ingress_address:
+        if len(settings.client.nodes()) == 2:
+            note("warning: the address goes if two hosts lose their quorum; keepalived needs none")
+        note("next: cube status    shows which node holds the address, or why none can")
 
 
 # maximum number of digits in a numeric setting; a duration without a unit is in seconds

@@ -263,6 +263,9 @@ def restore(
     if provider := clean(saved.state.settings.ingress.dns.provider):
         note("the DNS provider is off, so that a drill changes no records")
         note(f"if this is not a drill, turn it on: cube cluster settings dns_provider={provider}")
+    if address := clean(saved.state.settings.ingress.address):
+        note("the floating address is off, so that a drill does not take it from the real cluster")
+        note(f"if this is not a drill, turn it on: cube cluster settings ingress_address={address}")
     if saved.state.settings.volumes.repository:
         note("backups are paused, so that a drill writes nothing to the repository")
         note("if this is not a drill, resume them: cube cluster settings volume_backups=on")

@@ -174,6 +174,7 @@ def test_restored_cluster_has_no_dns_provider_and_no_floating_address(tmp_path: 
     options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
     done = cube_alone("cluster", "restore", save(tmp_path / "s", world.state), *options)
     assert "cube cluster settings dns_provider=cloudflare" in done.err
+    assert "cube cluster settings ingress_address=192.168.1.50" in done.err
     ingress = restored_state(tmp_path / "data")[1].settings.ingress
     assert ingress == IngressSettings(dns=DnsSettings("", "example.com"))
 
