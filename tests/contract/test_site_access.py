@@ -135,6 +135,16 @@ async def test_login_admits_its_users_and_tells_the_task_who_they_are(
         assert (await ask(caddy, "/", headers)).status == 401
 
 
+@pytest.mark.promise("P1")
+async def test_login_also_applies_to_a_balancer_that_ends_tls(
+    caddy: CaddyProcess, tasks: list[str]
+) -> None:
+    await load(caddy, site(tasks[0], LOGIN), trusted=TRUSTED)
+    for headers, status in (({}, 401), (authorization("ann"), 200)):
+        sent = headers | {"X-Forwarded-Proto": "https"}
+        assert (await ask(caddy, "/", sent, source=BALANCER, is_plain=True)).status == status
+
+
 @pytest.mark.promise("P3")
 async def test_login_without_users_closes_only_its_own_site(
     caddy: CaddyProcess, tasks: list[str]
