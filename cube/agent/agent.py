@@ -199,6 +199,7 @@ class Agent:
             diagnose=diagnose,
             sender=self._sender,
             dns=base.dns,
+            traffic=self._networking.traffic,
         )
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server

@@ -79,6 +79,7 @@ class NodeNetworking:
         )
         self._sites = NodeSites(base, self._remote_engine_reason)
         self.floating = self._sites.floating
+        self.traffic = self._sites.traffic
         self._egress: EgressLoop | None = None
         is_able = os.geteuid() == 0 and find("nft") and not self._remote_engine_reason()
         if is_able and not base.config.insecure:

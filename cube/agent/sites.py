@@ -14,6 +14,8 @@ from cube.sites.adapters.acme.authority import AcmeAuthority
 from cube.sites.adapters.acme.preflight import HttpNameChecker
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.lan import LinuxLan
+from cube.sites.adapters.request_files import RequestFiles
+from cube.sites.adapters.request_spool import CaddySpool
 from cube.sites.adapters.resolver import resolve
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
@@ -22,6 +24,7 @@ from cube.sites.lookup_loop import LookupLoop
 from cube.sites.proxy_job_loop import keep_ingress
 from cube.sites.record_loop import RecordLoop
 from cube.sites.site_loop import SiteLoop
+from cube.sites.traffic_loop import TrafficLoop
 
 
 class NodeSites:
@@ -37,6 +40,12 @@ class NodeSites:
         if they can.
         """
         self._base = base
+        self.traffic = TrafficLoop(
+            states=base.feed,
+            spool=CaddySpool(base.data_dir),
+            store=RequestFiles(base.data_dir),
+            clock=base.clock,
+        )
         self.loop = SiteLoop(
             node_id=base.node_id,
             states=base.feed,
@@ -45,6 +54,7 @@ class NodeSites:
             values=base.values,
             clock=base.clock,
             why_not=why_not,
+            on_sites=self.traffic.on_sites,
         )
         self.floating = FloatingLoop(
             node_id=base.node_id,
@@ -85,6 +95,7 @@ class NodeSites:
         return {
             "proxy": self.loop.run(),
             "floating": node.supervisor.keep_running("floating", self._keep_floating_address),
+            "traffic": node.supervisor.keep_running("traffic", self.traffic.run),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),

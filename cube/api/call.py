@@ -63,6 +63,7 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
 from cube.ports.notify import Sender
+from cube.ports.site_traffic import LocalTraffic
 from cube.ports.volumes import LocalVolumes
 from cube.sites.core.dns_interface import DnsProvider
 
@@ -230,11 +231,13 @@ class Api:
         diagnose: Callable[[], Diagnosis] = Diagnosis,
         sender: Sender | None = None,
         dns: DnsProvider | None = None,
+        traffic: LocalTraffic | None = None,
     ) -> None:
         """`new_id` must return a new random string each time. Without `access`, no token is needed."""
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
+        self.traffic = traffic  # None if this node cannot run a proxy
         self.engine_listings = ToolSlots(VOLUME_TOOLS_MAX)
         self.volume_measurements = ToolSlots(VOLUME_TOOLS_MAX)
         self.repository_reads = ToolSlots(VOLUME_TOOLS_MAX)

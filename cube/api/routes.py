@@ -32,7 +32,17 @@ from cube.api.handlers import (
     volumes,
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
-from cube.api.handlers.jobs import deployments, failures, jobs, plans, purge, rebalance, runs, tags
+from cube.api.handlers.jobs import (
+    deployments,
+    failures,
+    jobs,
+    plans,
+    purge,
+    rebalance,
+    runs,
+    tags,
+    traffic,
+)
 from cube.api.handlers.storage import (
     adoption,
     archives,
@@ -44,7 +54,7 @@ from cube.api.handlers.storage import (
 )
 from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks, tunnels
 from cube.api.limits.shares import Lane
-from cube.api.logs import job_logs, task_logs
+from cube.api.logs import job_logs, request_logs, task_logs
 from cube.api.openapi.handler import document_of
 from cube.api.registry.routes import REGISTRY_ROUTES
 from cube.api.security.auth import Role
@@ -166,6 +176,11 @@ _JOBS = (
         "task_tail", "since", "follow", "until_done", "group", "slot", "version", "current_at",
         "failed", "failure", lane=Lane.LOGS, media=_LINES,
     ),
+    _route(
+        "GET", "/v1/jobs/{job}/requests", _VIEWER, _STREAM, request_logs.show_requests, "tail",
+        "task_tail", "since", "follow", "group", lane=Lane.LOGS, media=_LINES,
+    ),
+    _route("GET", "/v1/jobs/{job}/traffic", _VIEWER, _READ, traffic.show_traffic),
 )  # fmt: skip
 
 _DEPLOYMENTS = (

@@ -85,6 +85,7 @@ EXAMPLES: dict[str, str] = {
         cube logs shop.web.0 --tail 20
         cube logs shop/web --since 10m --stream stderr
         cube logs shop --failed  # crashes of the last seven days
+        cube logs shop --requests -f  # the access log of its sites
         """,
     "exec": """
         cube exec shop.web.0  # a shell in the task

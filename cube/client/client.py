@@ -484,6 +484,13 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         query = given(follow=flag, until_done=flag, **filters)
         return read_log_lines(self._transport, Request("GET", _job(job, "/logs"), query), follow)
 
+    def request_lines(self, job: str, *, follow: bool, **filters: str) -> Iterator[list[LogLine]]:
+        """Stream the requests to a job's sites. `filters` are query parameters."""
+        query = given(follow="1" if follow else "", **filters)
+        return read_log_lines(
+            self._transport, Request("GET", _job(job, "/requests"), query), follow
+        )
+
     def exec(self, task: str, order: ExecOrder) -> ExecSession:
         """Start a command in a task and return its session, which the caller must close."""
         from cube.client.conversation import connect

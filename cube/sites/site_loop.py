@@ -11,6 +11,7 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
+from cube.model.derived import are_same
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch
@@ -49,11 +50,12 @@ class SiteLoop:
         values: StoredValues,
         clock: Clock,
         why_not: Callable[[], str],
+        on_sites: Callable[[ClusterState, Sequence[Site]], None] = lambda *_: None,
     ) -> None:
         """Set up the loop.
 
         `why_not` returns the reason why this node's containers cannot mount host directories, or ""
-        if they can.
+        if they can. `on_sites` is told about sites before the proxy serves them.
         """
         self._node_id = node_id
         self._states = states
@@ -62,6 +64,8 @@ class SiteLoop:
         self._values = values
         self._clock = clock
         self._why_not = why_not
+        self._on_sites = on_sites
+        self._announced: tuple[object, object] = (None, None)  # the sites and the ids of jobs
         self._planner = SitePlanner(node_id)
         self._caught_up = asyncio.Event()
         # parsed certificate secrets, by name
@@ -89,10 +93,19 @@ class SiteLoop:
         while True:
             state = self._states.state
             mark = self._proxy.mark()
+            self._announce(state, has_proxy=mark is not None)
             if mark is not None:
                 await self._sync_proxy(state, mark)
             await within(POLL_INTERVAL_S, self._states.changed(state.index))
             await asyncio.sleep(DEBOUNCE_S)
+
+    def _announce(self, state: ClusterState, *, has_proxy: bool) -> None:
+        """Call `on_sites` if the sites have changed. They stay in force while a proxy is replaced."""
+        sites = self._planner.plan(state) if has_proxy or self._announced[0] else ()
+        inputs = (sites, state.job_names if sites else None)
+        if not are_same(inputs, self._announced):
+            self._announced = inputs
+            self._on_sites(state, sites)
 
     async def _sync_proxy(self, state: ClusterState, mark: object) -> None:
         """Send the current health, challenges and configuration to the proxy.
@@ -185,6 +198,7 @@ class SiteLoop:
         if not _is_trusted_task(state, launch.task_id):
             reason = f"no operator has submitted this version of {INGRESS_JOB}, or pushed its image"
             raise DriverFailed("no_directory", reason, transient=False)
+        self._announce(state, has_proxy=True)
         try:
             mounts = self._proxy.mounts(self.document(state))
         except Unavailable as error:

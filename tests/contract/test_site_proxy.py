@@ -19,7 +19,7 @@ from aiohttp import web
 
 from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
-from cube.model.network.ingress import DIRECTORY
+from cube.model.network.ingress import ADMIN_DIRECTORY, DIRECTORY
 from cube.model.security.logins import Users
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
@@ -39,6 +39,7 @@ class CaddyProcess:
         self.ports = free_ports(3)
         self.disk = FileDisk(data)
         self.proxy = CaddyProxy(data)
+        self.output = data.parent / "caddy-output"
         self._directory = data / "proxy" / "config"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -55,24 +56,26 @@ class CaddyProcess:
             if server in made["apps"]["http"]["servers"]:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]
         made["admin"]["listen"] = "unix/../admin/admin.sock"
-        return json.dumps(made).replace(DIRECTORY, str(self._directory)).encode()
+        text = json.dumps(made).replace(ADMIN_DIRECTORY, "../admin")
+        return text.replace(DIRECTORY, str(self._directory)).encode()
 
     async def start(self) -> None:
         assert self.proxy.mounts(self.document())[0].source == str(self._directory)
         home = {"HOME": str(self._directory), "PATH": os.environ["PATH"]}
-        self._process = subprocess.Popen(
-            [CADDY, "run", "--config", "caddy.json"],
-            cwd=self._directory,
-            env=home,
-            stderr=subprocess.DEVNULL,
-        )
+        with self.output.open("ab") as output:
+            self._process = subprocess.Popen(
+                [CADDY, "run", "--config", "caddy.json"],
+                cwd=self._directory,
+                env=home,
+                stderr=output,
+            )
         async with asyncio.timeout(20):
             while self.proxy.mark() is None or not self._listens():  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(0.02)
 
     def _listens(self) -> bool:
         with contextlib.suppress(OSError):
-            return self.ask("/")[0] > 0
+            return self.ask("/", "no-site.org")[0] > 0
         return False
 
     def kill(self) -> None:

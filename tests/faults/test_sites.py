@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import docker
 import pytest
@@ -243,6 +244,12 @@ class Shop:
             )
 
 
+def logged(shop: Shop, path: str) -> list[dict[str, Any]]:
+    """Return the logged requests for a path of the shop."""
+    lines = shop.cluster.cube("logs", "shop", "--requests", "--all", "-o", "json").splitlines()
+    return [request for request in map(json.loads, lines) if request["path"] == path]
+
+
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     require("caddy")
@@ -265,6 +272,24 @@ def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
     assert docs.ask("/docs/")[:2] == (200, shop.text)
     assert docs.ask("/")[:2] == (404, "no such site")
     assert shop.sites[0].certificate() == shop.sites[1].certificate()
+
+
+def test_requests_to_every_node_are_logged_and_counted(shop: Shop) -> None:
+    for site in shop.sites:
+        assert site.ask("/logged?token=s3cr3t")[0] == 404
+    found = shop.cluster.wait_for("both are logged", lambda: logged(shop, "/logged?")[1:])
+    assert (found[0]["site"], found[0]["status"]) == (HOST, 404)
+    assert sorted(one["node"] for one in logged(shop, "/logged?")) == ["n1", "n2"]
+    agent = shop.cluster.agents[0]
+
+    def client_errors() -> int:
+        return sum(
+            step["statuses"][3] for step in agent.get("/v1/jobs/shop/traffic")["sites"][HOST]
+        )
+
+    shop.cluster.wait_for("both are counted", lambda: client_errors() >= 2)
+    sample = f'cube_site_requests_total{{code="4xx",job="shop",site="{HOST}"}}'
+    assert sample in agent.read("/metrics").decode()
 
 
 def test_site_answers_over_ipv6(shop: Shop) -> None:
@@ -481,6 +506,7 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     before = site.certificate()
     agent.kill()
     assert site.ask()[:2] == (200, shop.text)
+    assert site.ask("/meanwhile")[0] == 404
     engine = docker.APIClient(base_url=shop.cluster.network.engine(agent.number))
     with contextlib.closing(engine):
         [proxy] = [one for one in engine.containers() if one["Image"].endswith(IMAGE)]
@@ -490,6 +516,9 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     shop.cluster.start(agent)
     shop.cluster.wait_ready(agent)
     shop.wait()
+    assert site.ask("/afterwards")[0] == 404
+    shop.cluster.wait_for("the agent has caught up", lambda: logged(shop, "/afterwards"))
+    assert len(logged(shop, "/meanwhile")) == 1
 
 
 def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:

@@ -53,6 +53,8 @@ GET /v1/jobs/{job}/why
 GET /v1/jobs/{job}/tags
 GET /v1/jobs/{job}/failures
 GET /v1/jobs/{job}/logs
+GET /v1/jobs/{job}/requests
+GET /v1/jobs/{job}/traffic
 GET /v1/deployments
 GET /v1/deployments/{deployment}
 GET /v1/tasks

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from cube.api.call import Call
 from cube.api.handlers.jobs.jobs import summaries
 from cube.api.handlers.notifications import problems
+from cube.api.site_metrics import site_metrics
 from cube.api.slots import JobSummary
 from cube.api.state_metrics import METRICS, MetricInputs, Samples, samples_of
 from cube.model.cluster import Job
@@ -42,8 +43,9 @@ PENDING_REASONS = (*(obstacle.value for obstacle in Obstacle), WAITING, FAILING,
 class _ResponseCollector(Collector):
     """A Prometheus collector that exists for a single response."""
 
-    def __init__(self, samples: Samples, measured: CollectorRegistry) -> None:
+    def __init__(self, samples: Samples, sites: list[Metric], measured: CollectorRegistry) -> None:
         self._samples = samples
+        self._sites = sites
         self._measured = measured
 
     def collect(self) -> Iterable[Metric]:
@@ -56,6 +58,7 @@ class _ResponseCollector(Collector):
             for values, value in samples.items():
                 family.add_metric(values, value)
             yield family
+        yield from self._sites
         yield from self._measured.collect()
 
 
@@ -81,10 +84,13 @@ async def show_metrics(call: Call) -> web.Response:
         now_ms=call.api.clock.now_ms(),
     )
     measured = call.api.measures.registry
-    body = await call.in_thread(
-        lambda: generate_latest(_ResponseCollector(samples_of(inputs), measured))
-    )
-    return web.Response(body=body, headers={"Content-Type": TEXT})
+    totals = {} if call.api.traffic is None else call.api.traffic.totals()
+
+    def render() -> bytes:
+        sites = site_metrics(inputs.state, totals)
+        return generate_latest(_ResponseCollector(samples_of(inputs), sites, measured))
+
+    return web.Response(body=await call.in_thread(render), headers={"Content-Type": TEXT})
 
 
 async def _task_usage(call: Call) -> dict[tuple[str, str], TaskStats]:

@@ -28,6 +28,7 @@ from cube.api.logs.selection import Failed, Selection
 from cube.api.logs.task_logs import (
     HEARTBEAT,
     NDJSON,
+    STREAMS,
     TAIL_MAX,
     Batch,
     LogQuery,
@@ -96,14 +97,10 @@ async def show_job_logs(call: Call) -> web.StreamResponse:
     """Return the output of all tasks of a job, as one JSON object per line."""
     job = find_job(call.state, call.path("job"))
     call.job = job.name
-    wanted = _read_wanted(call, job)
-    output = _Output(call, job, wanted).pieces()
-    heartbeat = HEARTBEAT if wanted.log.follow else b""
-    # Failures become notices in the stream, so the response need not wait for its first line.
-    return await relay(call, new_response(NDJSON), output, follow=True, heartbeat=heartbeat)
+    return await JobOutput(call, job, read_wanted(call, job)).respond()
 
 
-def _read_wanted(call: Call, job: Job) -> Wanted:
+def read_wanted(call: Call, job: Job, *, has_failures: bool = True) -> Wanted:
     """Parse the query of a job log request. Raise Problem if it is invalid."""
     parameters, log = call.query, read_query(call, LINES_MAX)
     total = log.tail
@@ -112,7 +109,7 @@ def _read_wanted(call: Call, job: Job) -> Wanted:
     tail = total
     if parameters.get("task_tail"):
         tail = query.integer(parameters, "task_tail", 0, 0, TAIL_MAX)
-    failed = _read_failed(call, log)
+    failed = _read_failed(call, log) if has_failures else Failed.OMIT
     follow = log.follow and failed is not Failed.ONLY
     return Wanted(
         msgspec.structs.replace(log, tail=tail, follow=follow, marks_past=True),
@@ -147,8 +144,11 @@ def _read_selection(call: Call, job: Job) -> Selection:
     return Selection(group, slot, version)
 
 
-class _Output:
+class JobOutput:
     """The merged output for one request. A request from another node covers only local tasks."""
+
+    # the last part of the route, and the words for what a node contributes
+    RESOURCE, CONTENT = "logs", "the output of its tasks"
 
     def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
         self._call, self._job, self._wanted = call, job, wanted
@@ -173,7 +173,13 @@ class _Output:
     def _notice(self, node: str, text: str) -> LogLine:
         return LogLine(rfc3339(self._call.api.host_clock.now_ms()), "", "", node, CUBE, text)
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def respond(self) -> web.StreamResponse:
+        heartbeat = HEARTBEAT if self._wanted.log.follow else b""
+        # Failures become notices in the stream, so the response need not wait for its first line.
+        response = new_response(NDJSON)
+        return await relay(self._call, response, self._pieces(), follow=True, heartbeat=heartbeat)
+
+    async def _pieces(self) -> AsyncGenerator[bytes, None]:
         sources, log = self._sources, self._wanted.log
         try:
             failures = await self._find_failures()
@@ -343,9 +349,7 @@ class _Output:
                 self._known.add(node_id)
                 sources.add(node_id, name, partial(self._read_node, node_id), log_query)
             elif is_first and node_id in state.nodes:
-                sources.add_notice(
-                    name, "the node has left; the output of its tasks cannot be read"
-                )
+                sources.add_notice(name, f"the node has left; {self.CONTENT} cannot be read")
         fresh = [task for task in tasks if task.id not in self._known]
         here = state.name_of_node(self._here)
         free_slots = max(0, TASKS_MAX - sum(sources.is_reading(task.id) for task in tasks))
@@ -380,8 +384,8 @@ class _Output:
         if node is None or self._is_over():
             return
         if node.status is NodeStatus.DOWN:
-            raise Unavailable("the node is down; the output of its tasks cannot be read")
-        path = f"/v1/jobs/{quote(self._job.name, safe='')}/logs"
+            raise Unavailable(f"the node is down; {self.CONTENT} cannot be read")
+        path = f"/v1/jobs/{quote(self._job.name, safe='')}/{self.RESOURCE}"
         parameters = self._parameters(log_query)
         if node_id in self._with_failures:
             parameters |= {"failed": self._wanted.failed, "failure": self._wanted.failure}
@@ -407,10 +411,11 @@ class _Output:
     def _parameters(self, log_query: LogQuery) -> dict[str, str]:
         wanted = self._wanted
         found = {
-            "stream": ",".join(log_query.streams),
             "tail": "all" if log_query.tail is None or wanted.total is None else str(wanted.total),
             "follow": str(int(log_query.follow)),
         }
+        if log_query.streams != STREAMS:
+            found["stream"] = ",".join(log_query.streams)
         if log_query.tail not in (None, wanted.total):
             found["task_tail"] = str(log_query.tail)
         if log_query.since_ms:
@@ -440,6 +445,8 @@ async def _raise_remote_error(upstream: aiohttp.ClientResponse) -> None:
         problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
         raise Unavailable(f"the node answered with HTTP status {upstream.status}") from None
+    if problem.code == "no_route":
+        raise Unavailable("the node's release is too old for this")
     if problem.code != "not_found":
         raise Unavailable(problem.detail)
 

@@ -48,9 +48,11 @@ def drain_as_json(lines: list[LogLine]) -> Iterator[bytes]:
 def memory_bytes(line: LogLine) -> int:
     """Estimate a line's memory use.
 
-    If the text contains even one emoji, Python uses four bytes for every character.
+    If the text contains even one emoji, Python uses four bytes for every character. A
+    request also holds its fields, as separate strings.
     """
-    return sys.getsizeof(line.text) + len(line.raw) + LINE_COST_BYTES
+    size_bytes = sys.getsizeof(line.text) + len(line.raw) + LINE_COST_BYTES
+    return size_bytes if line.request is None else 3 * size_bytes
 
 
 def gap_text(chunk: LogChunk) -> str:

@@ -143,6 +143,10 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         "Only output since then: an age, a time (RFC 3339) or Unix seconds.",
         _example("10m"),
     ),
+    "requests.since": ("Only requests since then, written as for logs.", _example("10m")),
+    "requests.tail": ("Only the last requests: a number or `all`.", _LINES),
+    "requests.task_tail": ("Only the last requests of each node.", {**_INDEX, "maximum": TAIL_MAX}),
+    "requests.group": ("Only requests to the sites of this group.", _TEXT),
     "events.since": (
         "Begin after this event (id or index), or with those of this age.",
         _example("10m"),

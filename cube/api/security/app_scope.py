@@ -45,7 +45,7 @@ _OPEN_TO_APPS = """
     GET /v1/jobs/{job}, DELETE /v1/jobs/{job}, POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/restart,
     POST /v1/jobs/{job}/rollback, POST /v1/jobs/{job}/stop, POST /v1/jobs/{job}/start,
     GET /v1/jobs/{job}/belongings, POST /v1/jobs/{job}/purge,
-    GET /v1/jobs/{job}/failures,
+    GET /v1/jobs/{job}/failures, GET /v1/jobs/{job}/requests, GET /v1/jobs/{job}/traffic,
     GET /v1/jobs/{job}/runs, POST /v1/jobs/{job}/run, GET /v1/jobs/{job}/versions, GET /v1/jobs/{job}/why,
     GET /v1/jobs/{job}/tags, GET /v1/jobs/{job}/logs, POST /v1/jobs/{job}/tasks, GET /v1/deployments,
     GET /v1/deployments/{deployment}, POST /v1/deployments/{deployment}/promote,

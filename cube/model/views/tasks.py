@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.views.traffic import RequestView
+
 
 class TaskPortView(msgspec.Struct, frozen=True):
     """A task's port.
@@ -146,7 +148,8 @@ class LogLine(msgspec.Struct, frozen=True, omit_defaults=True):
     `at` is an RFC 3339 time, or null if the driver does not record times. `stream` is stdout,
     stderr, or `cube` for Cube's own notices about the output. A notice without a task concerns the
     node. `raw` holds the line's exact bytes in base64, and is present only if they are not UTF-8.
-    `expired` marks a notice about output that was deleted, so that asking again cannot help.
+    `expired` marks a notice about output that was deleted, so that asking again cannot help. In
+    the stream `requests`, `task` is JOB.GROUP, and `request` holds the fields of the text.
     """
 
     at: str | None
@@ -157,3 +160,4 @@ class LogLine(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str
     raw: bytes = b""
     expired: bool = False
+    request: RequestView | None = None

@@ -4,7 +4,7 @@ The proxy faces the internet, so nothing that it can write is trusted. It has tw
 
 - `proxy/config`, mounted read-only, holds the ACME challenge responses, the health check's file
   and the last accepted configuration, so that the proxy can start without an agent.
-- `proxy/admin`, mounted writable, holds the admin socket. The agent opens nothing else there.
+- `proxy/admin`, mounted writable, holds the admin socket and the access log (see request_spool).
 
 Other accounts cannot access the parent directory, so the modes of these two matter only inside the
 container.
@@ -34,6 +34,7 @@ from cube.model.network.ingress import (
     PROXY_UID,
     SOCKET,
 )
+from cube.sites.adapters.request_spool import share_spool
 from cube.sites.core.proxy_config import ADMIN_HOST
 
 LOAD_TIMEOUT_S = 20.0  # enough for a configuration with thousands of certificates
@@ -77,6 +78,7 @@ class CaddyProxy:
             raise Unavailable(f"cannot prepare {self._root}: {error.strerror}") from error
         with contextlib.suppress(OSError):
             self._socket.unlink()  # left behind by a proxy that was killed
+        share_spool(self._socket.parent)
         return (
             MountSpec(MountType.BIND, DIRECTORY, str(self._config), read_only=True),
             MountSpec(MountType.BIND, ADMIN_DIRECTORY, str(self._socket.parent)),

@@ -45,6 +45,7 @@ from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.security.logins import Users
 from cube.model.task import Task
 from cube.sites.core.access_config import client_routes, guard_handlers
+from cube.sites.core.access_log import LOGGING, VISITOR_ROUTE
 from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
 from cube.sites.core.dashboard_config import agent_hop
 from cube.sites.core.host_config import host_matcher
@@ -337,6 +338,7 @@ def document(
             "origins": [ADMIN_HOST],
             "config": {"persist": False},  # the agent saves the configuration itself
         },
+        "logging": LOGGING,
         "apps": {
             "http": {"servers": servers},
             "tls": {
@@ -358,7 +360,8 @@ def _server(port: int, routes: list[dict[str, object]]) -> dict[str, object]:
         # disabled because the cluster manages certificates itself
         "automatic_https": {"disable": True},
         "protocols": ["h1", "h2"],  # HTTP/3 is left out because no UDP port is published
-        "routes": routes,
+        "logs": {},
+        "routes": [VISITOR_ROUTE, *routes],
     }
 
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import tempfile
 from pathlib import Path
 from typing import Any
 
+import immutables
 import msgspec
 
 import cube
@@ -18,12 +20,14 @@ from cube.api.openapi.document import EXAMPLES, described, name_of
 from cube.api.routes import ROUTES
 from cube.api.security.auth import Access
 from cube.model import commands as c
+from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.launch import DriverInfo, LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.network.site_traffic import SiteRequest
 from cube.model.security.trust import TokenRole
 from cube.model.storage.operations import (
     ARCHIVE_TYPE,
@@ -40,6 +44,7 @@ from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, Machine, World, job_spec, node_facts
+from tests.support.site_traffic import attach_traffic
 from tests.support.volume_operations import assign_standby, finish_failover, record_round
 from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS, bearer
@@ -122,6 +127,7 @@ STORY: list[Any] = [
     ("GET", "/v1/tasks/shop.web.0/stats"), ("GET", "/v1/tasks/shop.web.0/logs?tail=10"),
     lambda api: keep_failure(api, "shop"), ("GET", "/v1/jobs/shop/failures"),
     ("GET", "/v1/jobs/shop/logs?group=web&slot=1&task_tail=1"),
+    ("GET", "/v1/jobs/shop/requests"), ("GET", "/v1/jobs/shop/traffic"),
     ("POST", "/v1/tasks/shop.web.0/signal", {"signal": "SIGHUP"}), ("GET", "/v1/nodes/n1/stats"),
     ("GET", "/v1/services"), ("GET", "/v1/services/shop.web.http"),
     ("GET", "/v1/secrets"), ("GET", "/v1/secrets/db-password"), ("GET", "/v1/configs"),
@@ -202,6 +208,18 @@ def run(api: Served, job: str, group: str, count: int = 2) -> None:
 def keep_failure(api: Served, job: str) -> None:
     job_id = api.world.state.job_names[job]
     api.cluster.failures.kept[failure(job_id=job_id, task_id=OUTPUT.task_id, at_ms=START_MS)] = []
+
+
+def log_request(api: Served, directory: Path) -> None:
+    request = SiteRequest(
+        START_MS, "shop.org", "web", "192.0.2.7", "GET", "shop.org", "/cart?", 200, 512, 8.2, "", "curl/8"
+    )  # fmt: skip
+    attach_traffic(api, directory).loop.log.append(api.world.state.job_names["shop"], [request])
+
+
+def without_other_nodes(api: Served) -> ClusterState:
+    state, here = api.world.state, api.cluster.node_id()
+    return msgspec.structs.replace(state, nodes=immutables.Map({here: state.nodes[here]}))
 
 
 def replace_canary(api: Served) -> None:
@@ -339,6 +357,10 @@ async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
             body = [{**one, "code": created_id} if "code" in one else one for one in body]
             reads = method == "GET" or path.partition("?")[0].endswith(("/plan", "/prepare"))
             api.cluster.behind = beginning if is_behind and not reads else None
+            if path.endswith(("/failures", "/requests")):  # these ask nodes that do not exist
+                api.cluster.behind = without_other_nodes(api)
+            if path.endswith("/requests"):
+                log_request(api, Path(stack.enter_context(tempfile.TemporaryDirectory())))
             if path.endswith("/move?node=n2"):  # a move asks its target for the free space
                 second = await stack.enter_async_context(served(world, "n2"))
                 second.shared.volumes = FakeLocalVolumes()

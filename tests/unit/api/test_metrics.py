@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
 from cube.api.recorded_metrics import Election, RecordedMetrics
+from cube.api.site_metrics import site_metrics
 from cube.api.state_metrics import METRICS
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
@@ -265,6 +266,9 @@ def test_documented_metrics_match_exported_metrics() -> None:
                 name = f"{metric.name}_total" if metric.type == "counter" else metric.name
                 labels = tuple(getattr(instrument, "_labelnames", ()))
                 exported[name] = (labels, metric.type, False, metric.documentation)
+    for metric in site_metrics(World().state, {}):
+        name = f"{metric.name}_total" if metric.type == "counter" else metric.name
+        exported[name] = (vars(metric)["_labelnames"], metric.type, False, metric.documentation)
     rows = re.findall(
         r"^\| `(cube_\w+)(?:\{(.*?)\})?` \| (\w+) \| (\w+) \| (.+) \|$", DOCS.read_text(), re.M
     )

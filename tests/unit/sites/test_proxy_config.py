@@ -18,6 +18,7 @@ from cube.model.network.addressing import Mesh, MeshKind, gateway, service_addre
 from cube.model.network.ingress import FORWARDED_PORT, INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.task import Task
+from cube.sites.core.access_log import VISITOR_ROUTE
 from cube.sites.core.path_config import path_matcher
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
@@ -158,14 +159,15 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
 
 def test_acme_challenge_route_comes_first_and_exists_even_if_there_are_no_sites() -> None:
     cluster = MeshCluster("a")
-    [first, _, _] = servers(proxy_document(cluster))["http"]["routes"]
+    [for_log, first, _, _] = servers(proxy_document(cluster))["http"]["routes"]
+    assert for_log == VISITOR_ROUTE  # it answers no request
     assert first["match"][0]["path"] == ["/.well-known/acme-challenge/*"]
     cluster.submit(job("shop", {"web": web("a.org")}))
     kinds = [
         route["handle"][0].get("status_code")
         for route in servers(proxy_document(cluster))["http"]["routes"]
     ]
-    assert kinds == [None, None, 308, 404]
+    assert kinds == [None, None, None, 308, 404]
 
 
 def test_certificate_shared_by_several_hosts_is_loaded_once() -> None:

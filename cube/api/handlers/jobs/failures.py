@@ -5,31 +5,20 @@ Each node keeps its own failed attempts, and the state does not record which nod
 
 from __future__ import annotations
 
-import asyncio
 from urllib.parse import quote
 
-import aiohttp
-import msgspec
-
-from cube.api import forwarding
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem
-from cube.api.lookup import find_job, nodes_in_order
+from cube.api.fan_out import ask_every_node
+from cube.api.lookup import find_job
 from cube.api.render import rfc3339
 from cube.api.security.auth import FORWARDED
-from cube.asyncutil.timeouts import within
-from cube.model.cluster import Job, Node
+from cube.model.cluster import Job
 from cube.model.diagnostics.failures import Failure, least_useful_first
-from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
 from cube.model.views.failures import FailuresView, FailureView
 
 LISTED_MAX = 200
-ASKED_AT_ONCE_MAX = 16
 ANSWER_S = 10.0  # for each node
-ALL_ANSWERS_S = 15.0
-SILENT = "the node is not responding"
 
 
 async def list_failures(call: Call) -> Reply[FailuresView]:
@@ -60,49 +49,16 @@ async def ask_nodes(
 
     Nodes that went down before `since_ms` or before the job was created are ignored.
     """
-    answers: dict[NodeId, FailuresView] = {}
-    missing: dict[NodeId, str] = {}
-    waiting: list[Node] = []
-    for node in nodes_in_order(call.state.nodes):
-        is_here = node.id == call.api.cluster.node_id()
-        if node.status in (NodeStatus.DOWN, NodeStatus.LEFT) and not is_here:
-            if node.status_at_ms >= max(since_ms, job.created_at_ms):
-                missing[node.id] = "the node is down"
-        else:
-            missing[node.id] = SILENT
-            waiting.append(node)
-
-    async def ask_next() -> None:
-        while waiting:
-            node = waiting.pop()
-            try:
-                answer = await _ask(call, job, node)
-            except Unavailable as error:
-                missing[node.id] = str(error)
-                continue
-            del missing[node.id]
-            # Another job may have taken the name in the meantime.
-            if answer.total and answer.job_id == job.id:
-                answers[node.id] = answer
-
-    await within(ALL_ANSWERS_S, asyncio.gather(*(ask_next() for _ in range(ASKED_AT_ONCE_MAX))))
-    return answers, missing
-
-
-async def _ask(call: Call, job: Job, node: Node) -> FailuresView:
-    """Return one node's failures. May raise Unavailable."""
-    if node.id == call.api.cluster.node_id():
-        return await _local(call, job)
-    path = f"/v1/jobs/{quote(job.name, safe='')}/failures"
-    try:
-        async with asyncio.timeout(ANSWER_S), forwarding.opened(call, node, path) as upstream:
-            if upstream.status == 404:
-                return FailuresView(job_id=job.id)
-            if upstream.status != 200:
-                raise Unavailable(f"the node answered with HTTP status {upstream.status}")
-            return msgspec.json.decode(await forwarding.read_short(upstream), type=FailuresView)
-    except (TimeoutError, Problem, aiohttp.ClientError, msgspec.DecodeError):
-        raise Unavailable(SILENT) from None
+    answers, missing = await ask_every_node(
+        call,
+        f"/v1/jobs/{quote(job.name, safe='')}/failures",
+        FailuresView,
+        lambda: _local(call, job),
+        since_ms=max(since_ms, job.created_at_ms),
+        timeout_s=ANSWER_S,
+    )
+    # Another job may have taken the name in the meantime.
+    return {id_: one for id_, one in answers.items() if one.total and one.job_id == job.id}, missing
 
 
 async def _local(call: Call, job: Job) -> FailuresView:

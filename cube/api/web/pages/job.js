@@ -14,6 +14,7 @@ import { Failures } from "../parts/failures.js";
 import { GroupActions, JobActions, rollBack } from "../parts/jobactions.js";
 import { Addresses, EventList, TaskTable } from "../parts/lists.js";
 import { Logs } from "../parts/logs.js";
+import { Traffic } from "../parts/traffic.js";
 import { Missing } from "./missing.js";
 
 const CALM = new Set(["waiting", "ending", "stopping", "rollout", "replacing", "stopped"]); // normal rollout steps are not problems
@@ -91,6 +92,7 @@ function Known({ job, name }) {
   const versions = [...(useAsked(`/v1/jobs/${name}/versions`, job.version).value?.items ?? [])].sort((a, b) => b.version - a.version);
   const why = useAsked(`/v1/jobs/${name}/why`, sick).value?.explanations ?? [];
   const rollout = rollouts.value.get(name);
+  const hasSites = Object.values(job.spec.groups).some((group) => group.ingress?.length > 0);
   const mine = events.value.filter((event) => event.job === name && !isStep(event)).slice(0, 15);
   return html`
     <header class="title">
@@ -104,9 +106,10 @@ function Known({ job, name }) {
         ${job.type === "cron" && html`<${Runs} job=${job} />`}
         ${rollout && rollout.status !== "successful" && html`<${Rollout} job=${job} rollout=${rollout} />`}
         ${Object.keys(job.spec.groups).map((group) => html`<${Group} key=${group} job=${job} name=${group} tasks=${tasks} />`)}
+        ${hasSites && html`<${Traffic} job=${name} />`}
       </div>
       <div>
-        <${Logs} name=${name} job=${name} path=${`/v1/jobs/${name}/logs`} />
+        <${Logs} key=${name} name=${name} job=${name} path=${`/v1/jobs/${name}/logs`} requests=${hasSites && `/v1/jobs/${name}/requests`} />
         <${Failures} job=${name} again=${tasks.map((task) => `${task.attempt}${task.state}`).join()} />
         ${versions.length > 0 && html`<${Versions} job=${job} versions=${versions} />`}
         ${mine.length > 0 && html`<${Panel} title="Events" id="events"><${EventList} events=${mine} /><//>`}

@@ -12,16 +12,20 @@ const token = (name) => {
   return colour;
 };
 
+// A value between two gaps has no line, so it is drawn as a point.
+const isolated = (plot, line) => plot.data[line].flatMap((value, n, all) => (value != null && all[n - 1] == null && all[n + 1] == null ? [n] : []));
+
 function options(width, { lines, text, steps, least = 1 }) {
   const axis = { stroke: token("--soft"), grid: { stroke: token("--line"), width: 1 }, ticks: { show: false }, font: "11px system-ui", gap: 4 };
   return {
     width, height: HEIGHT, padding: [6, 16, 0, 0], legend: { show: false }, cursor: { y: false, points: { size: 5 } },
     scales: { y: { range: (_, low, high) => [0, Math.max(high * 1.15, least)] } },
     axes: [{ ...axis, size: 20, space: 70, values: (_, at) => at.map((one) => new Date(one * 1000).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" })) }, { ...axis, size: 56, space: 30, ...(steps && { incrs: steps }), values: (_, found) => found.map(text) }],
-    series: [{}, ...lines.map((line, n) => ({ label: line.name, stroke: token(n ? "--cell" : "--accent"), width: 1.5, points: { show: false } }))],
+    series: [{}, ...lines.map((line, n) => ({ label: line.name, stroke: token(n ? "--cell" : "--accent"), width: 1.5, points: { show: false, size: 4, filter: isolated } }))],
   };
 }
 
+// The caption shows each line's `summary`, or else its last value.
 export function Chart({ title, at, lines, text, steps, least }) {
   const box = useRef();
   const plot = useRef();
@@ -39,7 +43,7 @@ export function Chart({ title, at, lines, text, steps, least }) {
   }, []);
   useEffect(() => plot.current?.setData(data), [at]);
   return html`<figure class="chart">
-    <figcaption><span>${title}</span><span>${lines.map((line) => html` ${lines.length > 1 && line.name} <b>${text(line.values.at(-1))}</b>`)}</span></figcaption>
+    <figcaption><span>${title}</span><span>${lines.map((line) => html` ${lines.length > 1 && line.name} <b>${text(line.summary ?? line.values.at(-1))}</b>`)}</span></figcaption>
     <div ref=${box} />
   </figure>`;
 }

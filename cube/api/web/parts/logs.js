@@ -11,6 +11,7 @@ const LONGEST = 4000; // characters per line; 5,000 lines of 64 KiB would overlo
 const BATCH_MS = 200;
 // Detect errors by their text, because many programs log everything to stderr.
 const TROUBLE = /\b(errors?|fatal|panic|exception|traceback|critical|failed|failure)\b/i;
+const isTrouble = (line) => (line.request ? line.request.status >= 500 : TROUBLE.test(line.text));
 
 // Clone the slice, which would otherwise keep the whole line in memory.
 const short = (text) => (text.length > LONGEST ? `${structuredClone(text.slice(0, LONGEST))} … ${plural(text.length - LONGEST, "more character")}: see the download` : text);
@@ -48,10 +49,13 @@ function Found({ text, word }) {
 
 const Line = still(({ line, who, word }) => html`<p class=${line.task ? undefined : "notice"}>
   <span class="at">${line.at && time(line.at)}</span>${!line.task && line.node && html`<span class="who">${line.node}</span>`}${who && html`<span class="who cut" title=${line.task}>${who}</span>`}
-  <span class=${line.stream === "cube" ? "soft" : TROUBLE.test(line.text) ? "error" : ""}>${pieces(line.text).map(({ text, look }) => html`<span class=${look}><${Found} text=${text} word=${word} /></span>`)}</span></p>`);
+  <span class=${line.stream === "cube" ? "soft" : isTrouble(line) ? "error" : ""}>${pieces(line.text).map(({ text, look }) => html`<span class=${look}><${Found} text=${text} word=${word} /></span>`)}</span></p>`);
 
-// `path` is the log's URL. `job` is the job's name if the log covers all its tasks.
-export function Logs({ name, path, job }) {
+// `path` is the log's URL. `job` is the job's name if the log covers all its tasks. `requests` is the URL of its access log, if it has sites.
+export function Logs({ name, path: output, job, requests }) {
+  const [wantsRequests, setWantsRequests] = useState(false);
+  const showsRequests = Boolean(requests) && wantsRequests;
+  const path = showsRequests ? requests : output;
   const lines = useLines(path);
   const [text, setText] = useState("");
   const [errors, setErrors] = useState(false);
@@ -63,7 +67,7 @@ export function Logs({ name, path, job }) {
   });
 
   const word = text.toLowerCase();
-  const chosen = lines.filter((line) => (follows || line.number <= last) && (!errors || TROUBLE.test(line.text)) && (!word || line.text.toLowerCase().includes(word) || line.task.includes(word)));
+  const chosen = lines.filter((line) => (follows || line.number <= last) && (!errors || isTrouble(line)) && (!word || line.text.toLowerCase().includes(word) || line.task.includes(word)));
   const onScroll = ({ target }) => setLast(target.scrollHeight - target.scrollTop - target.clientHeight < 30 ? null : last ?? lines.at(-1)?.number ?? null);
   return html`<section class="panel" aria-labelledby="logs">
     <header>
@@ -71,13 +75,14 @@ export function Logs({ name, path, job }) {
       ${!follows && html`<button type="button" class="quiet" onClick=${() => setLast(null)}>Paused: go on</button>`}
       <div class="row push">
         <input type="search" placeholder="Search" aria-label="Search the logs" size="12" value=${text} onInput=${(event) => setText(event.target.value)} />
+        ${requests && html`<button type="button" aria-pressed=${showsRequests} onClick=${() => (setWantsRequests(!showsRequests), setLast(null))}>Requests</button>`}
         <button type="button" aria-pressed=${errors} onClick=${() => setErrors(!errors)}>Errors</button>
         <button type="button" onClick=${() => act("", () => download(name, path))}>Download</button>
       </div>
     </header>
     <div class="logs ${job ? "" : "one"}" ref=${box} onScroll=${onScroll} tabindex="0" role="log" aria-live="off" aria-labelledby="logs">
       ${chosen.slice(-SHOWN).map((line) => html`<${Line} key=${line.number} line=${line} word=${word} who=${job && line.task.slice(job.length + 1)} />`)}
-      ${!chosen.length && html`<p class="none"><span class="soft">${lines.length ? "No line matches." : "No output yet."}</span></p>`}
+      ${!chosen.length && html`<p class="none"><span class="soft">${lines.length ? "No line matches." : showsRequests ? "No requests yet." : "No output yet."}</span></p>`}
     </div>
   </section>`;
 }

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import deque
 from collections.abc import Iterator
+from typing import cast
 
 import click
 import msgspec
@@ -17,9 +19,11 @@ from cube.cli.output import PALETTE, Style, note
 from cube.client.client import Client
 from cube.client.errors import ClientError
 from cube.client.logs import is_refusal
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.views.tasks import LogLine, TaskView
 
 TAIL_DEFAULT = 100
+AGENT_TAIL_MAX = 500  # an agent may have no memory to select more requests than this
 PREFIXES_MAX = 10_000  # maximum number of tasks whose colour is remembered
 
 
@@ -56,7 +60,8 @@ class Wanted(msgspec.Struct, frozen=True):
     "-n",
     "--tail",
     type=Count(0),
-    help=f"Number of past lines of each task (default: {TAIL_DEFAULT}; all with --since or --failed).",
+    help=f"Number of past requests, or lines of each task (default: {TAIL_DEFAULT}; all with --since or "
+    "--failed).",
 )
 @click.option("--all", "all_", is_flag=True, help="Print all stored lines, also of replaced tasks.")
 @click.option(
@@ -69,6 +74,11 @@ class Wanted(msgspec.Struct, frozen=True):
     help="Only lines newer than this, e.g. 24h, also of replaced tasks and failed attempts.",
 )
 @click.option("--failed", is_flag=True, help="Only failed attempts, also of earlier versions.")
+@click.option(
+    "--requests",
+    is_flag=True,
+    help="Print the requests to the job's sites instead, from all nodes.",
+)
 @click.option("-t", "--timestamps", is_flag=True, help="Show when each line was printed.")
 @click.option(
     "--stream", type=click.Choice(["stdout", "stderr"]), help="Only stdout or only stderr."
@@ -85,6 +95,7 @@ def logs(
     all_: bool,
     since: str,
     failed: bool,
+    requests: bool,
     timestamps: bool,
     stream: str | None,
     no_prefix: bool,
@@ -92,6 +103,12 @@ def logs(
     version: str | None,
 ) -> None:
     """Print the output of a task, or of all tasks of a job or group, merged by time."""
+    if requests:
+        _check_request_options(name, failed=failed, stream=stream, version=version)
+        count = TAIL_DEFAULT if tail is None and not since else tail
+        printer = _Printer(settings, timestamps=True, prefixed=not no_prefix, raw=raw)
+        _show_requests(settings.client, name, printer, None if all_ else count, since, follow)
+        return
     if failed and follow:
         raise CommandError(USAGE, "--failed cannot be followed", hint=f"cube logs {name} --failed")
     with_replaced = all_ or bool(since)
@@ -131,6 +148,46 @@ def logs(
     _print(batches, printer, follow)
     if failed and not printer.has_printed:
         note(f"no failed attempts of {name} were found")
+
+
+def _check_request_options(name: str, **given: object) -> None:
+    for option, value in given.items():
+        if value:
+            what = f"--{option} cannot be used with --requests"
+            raise CommandError(USAGE, what, hint=f"cube logs {name} --requests")
+
+
+def _show_requests(
+    client: Client, name: str, printer: _Printer, tail: int | None, since: str, follow: bool
+) -> None:
+    """Print the access log of a job or group. `tail` counts the requests of all nodes together."""
+    selector = _parse_selector(client, name)
+    job, group = selector.job, selector.group
+    if selector.slot is not None or selector.task_id is not None:
+        what = f"{name} is a task, but requests are logged for a job or a group"
+        raise CommandError(USAGE, what, hint=f"cube logs {job} --requests")
+    groups = cast("dict[str, dict[str, object]]", client.job(job).spec["groups"])
+    has_sites = any(spec.get("ingress") for one, spec in groups.items() if group in (None, one))
+    has_sites |= job == INGRESS_JOB  # it has the dashboard's site
+    follow = follow and has_sites
+    is_long = tail is not None and tail > AGENT_TAIL_MAX
+    filters = {"tail": "all", "since": since, "group": group or ""}
+    if tail is not None:
+        filters["task_tail" if is_long else "tail"] = str(tail)
+    batches = client.request_lines(job, follow=follow, **filters)
+    _print(_last(batches, tail) if is_long and not follow else batches, printer, follow)
+    if not (printer.has_printed or has_sites):
+        hint = f"cube logs {name}    for the output of its tasks"
+        raise CommandError(NOT_FOUND, f"no requests: {name} has no site", hint=hint)
+
+
+def _last(batches: Iterator[list[LogLine]], count: int | None) -> Iterator[list[LogLine]]:
+    """Yield the notices about nodes, and then the last `count` other lines."""
+    last: deque[LogLine] = deque(maxlen=count)
+    for lines in batches:
+        last += (line for line in lines if line.task)
+        yield [line for line in lines if not line.task]
+    yield list(last)
 
 
 def _check_may_have_no_tasks(name: str, selector: Wanted, follow: bool) -> None:
@@ -240,6 +297,9 @@ class _Printer:
         sys.stdout.buffer.flush()
 
     def _as_json(self, line: LogLine, text: str) -> str:
+        if line.request is not None:
+            request = msgspec.structs.asdict(line.request)
+            return json.dumps({"at": line.at, "node": line.node} | request) + "\n"
         fields = {"task": line.task, "id": line.task_id, "node": line.node, "line": text}
         fields |= {"at": line.at or ""} if self._timestamps else {}
         return json.dumps(fields) + "\n"

@@ -82,6 +82,8 @@ async def test_app_token_cannot_read_jobs_of_another_application() -> None:
             "/v1/jobs/bank",
             "/v1/jobs/bank/logs",
             "/v1/jobs/bank/failures",
+            "/v1/jobs/bank/requests",
+            "/v1/jobs/bank/traffic",
             "/v1/tasks/bank.web.0/logs",
         ):
             async with api.client.get(path, headers=headers) as response:

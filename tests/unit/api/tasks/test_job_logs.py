@@ -272,20 +272,20 @@ async def test_log_stream_does_not_rescan_tasks_on_status_updates(
 ) -> None:
     """Hundreds of clients may follow a job with thousands of tasks, and each scan takes milliseconds."""
     scans = passes = 0
-    update_sources, is_over = job_logs._Output._update_sources, job_logs._Output._is_over
+    update_sources, is_over = job_logs.JobOutput._update_sources, job_logs.JobOutput._is_over
 
-    def counted_scan(output: job_logs._Output, *args: Any, **options: Any) -> bool:
+    def counted_scan(output: job_logs.JobOutput, *args: Any, **options: Any) -> bool:
         nonlocal scans
         scans += 1
         return update_sources(output, *args, **options)
 
-    def counted_pass(output: job_logs._Output) -> bool:
+    def counted_pass(output: job_logs.JobOutput) -> bool:
         nonlocal passes
         passes += 1
         return is_over(output)
 
-    monkeypatch.setattr(job_logs._Output, "_update_sources", counted_scan)
-    monkeypatch.setattr(job_logs._Output, "_is_over", counted_pass)
+    monkeypatch.setattr(job_logs.JobOutput, "_update_sources", counted_scan)
+    monkeypatch.setattr(job_logs.JobOutput, "_is_over", counted_pass)
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with following(api):

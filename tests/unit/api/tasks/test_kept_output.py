@@ -21,7 +21,6 @@ ENDING = "attempt 1 of v1 failed: exited with code 3"
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failures, "ANSWER_S", 100.0)
-    monkeypatch.setattr(failures, "ALL_ANSWERS_S", 100.0)
 
 
 def keep(api: Served, at: int, text: str, **changes: Any) -> None:
