@@ -6,7 +6,7 @@ cube.api.attention finds them. Every report shows them through `describe`.
 from __future__ import annotations
 
 import enum
-from typing import assert_never
+from typing import Literal, assert_never
 
 import msgspec
 
@@ -175,10 +175,6 @@ def describe(finding: Finding) -> Description:
         case FindingCode.NODE_SILENT:
             why = detail or "if it stays silent, its tasks are placed on other nodes"
             return Description(f"{subject} is not responding", why, *node)
-        case FindingCode.FLOATING_ADDRESS:
-            who = f"only {finding.name}" if finding.name else "no node"
-            summary = f"{who} can hold the floating address {subject}"
-            return Description(summary, detail, "cube cluster settings", "cluster")
         case FindingCode.DISK_FULL:
             summary = f"the disk of {subject} is nearly full"
             return Description(summary, detail, f"cube node gc {subject}", node[1])
@@ -217,11 +213,39 @@ def describe(finding: Finding) -> Description:
             if finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name:
                 command = f"cube volume history {subject}"
             return Description(summary, detail, command, "volumes")
+        case FindingCode.WARNING:
+            summary, _, rest = detail.partition("; ")
+            return Description(summary, rest, "cube status", "cluster")
+        case FindingCode.AWAITS_PROMOTION:
+            promote = f"cube deployment promote {subject}.v{number}"
+            return Description(f"{subject} v{number} awaits promotion", detail, promote, job[1])
+        case _:
+            return _describe_reach(finding, finding.code)
+
+
+_ReachCode = Literal[
+    FindingCode.FLOATING_ADDRESS,
+    FindingCode.SITE_DOWN,
+    FindingCode.SITE_AT_RISK,
+    FindingCode.SITE_ON_ONE_NODE,
+    FindingCode.DNS_FAILED,
+    FindingCode.DNS_FOREIGN,
+    FindingCode.CERTIFICATE,
+]
+
+
+def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
+    """Describe a problem on the visitors' way to a site."""
+    subject, number, detail = finding.subject, finding.number, finding.detail
+    match code:
+        case FindingCode.FLOATING_ADDRESS:
+            who = f"only {finding.name}" if finding.name else "no node"
+            summary = f"{who} can hold the floating address {subject}"
+            return Description(summary, detail, "cube cluster settings", "cluster")
         case FindingCode.SITE_DOWN | FindingCode.SITE_AT_RISK | FindingCode.SITE_ON_ONE_NODE:
             verb = f"and {plural(number - 1, 'other name')} lead" if number > 1 else "leads"
-            return Description(
-                f"{finding.name} {verb} to {_SITE_TARGETS[finding.code]}", detail, *job
-            )
+            summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
+            return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
         case FindingCode.DNS_FAILED:
             summary = f"the DNS records of {finding.name} cannot follow the nodes"
             return Description(summary, detail, "cube dns ls", "cluster")
@@ -232,11 +256,5 @@ def describe(finding: Finding) -> Description:
         case FindingCode.CERTIFICATE:
             summary = f"no new certificate for {subject}"
             return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")
-        case FindingCode.WARNING:
-            summary, _, rest = detail.partition("; ")
-            return Description(summary, rest, "cube status", "cluster")
-        case FindingCode.AWAITS_PROMOTION:
-            promote = f"cube deployment promote {subject}.v{number}"
-            return Description(f"{subject} v{number} awaits promotion", detail, promote, job[1])
         case _:
-            assert_never(finding.code)
+            assert_never(code)
