@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
-from cube.model.network.dns import DnsName, DnsSettings, Record, address_record
+from cube.model.network.dns import Record, address_record
 from cube.model.network.entry import public_addresses
 
 # `is_private` would also include the ranges that are reserved for documentation.
@@ -32,11 +32,6 @@ def node_records(nodes: Mapping[NodeId, Node]) -> dict[NodeId, Record]:
 def _is_private(text: str) -> bool:
     address = ipaddress.ip_address(text)
     return any(address in network for network in _PRIVATE)
-
-
-def published(settings: DnsSettings, names: Mapping[str, DnsName]) -> set[Record]:
-    """Return the records that Cube keeps at any name."""
-    return {record for name, one in names.items() if settings.covers(name) for record in one.kept}
 
 
 def is_published(state: ClusterState, node: Node) -> bool:

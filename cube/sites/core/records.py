@@ -31,7 +31,7 @@ from cube.model.network.dns import (
     RecordType,
 )
 from cube.model.network.entry import Obstacle, obstacles
-from cube.model.network.published import node_records, published
+from cube.model.network.published import is_published, node_records
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.sites.core.certified_names import certified_names
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
@@ -147,9 +147,8 @@ class RecordPlanner:
             self._access, self._read_at_ms, self._retries = access, {}, {}
         if (addresses := self._judge(state, now_ms)) != self._addresses:
             self._addresses, self._retries = addresses, {}
-        if (
-            stale_inputs := (addresses, self._sites, self._expired, state.dns_names)
-        ) != self._stale_inputs:
+        stale_inputs = (addresses, self._sites, self._expired, state.dns_names)
+        if stale_inputs != self._stale_inputs:
             self._stale_inputs = stale_inputs
             self._stale = [name for name, one in state.dns_names.items() if self._change(name, one)]
 
@@ -158,20 +157,20 @@ class RecordPlanner:
         self._standings = {
             id_: _next_standing(before.get(id_), found.get(id_), now_ms) for id_ in state.nodes
         }
-        listed: set[Record] | None = None
-        groups: tuple[set[Record], ...] = (set(), set(), set(), set())
-        for node_id, record in node_records(state.nodes).items():
+        records = node_records(state.nodes)
+        proven, serving, tolerated = set[Record](), set[Record](), set[Record]()
+        for node_id, record in records.items():
             obstacle, since_ms, is_planned = self._standings[node_id]
-            if obstacle is not None:
-                is_passing = obstacle is Obstacle.NO_PROXY and now_ms - since_ms < NO_PROXY_MS
-                rank = 2 if is_passing or obstacle is Obstacle.SUSPECT else 3
-            elif state.nodes[node_id].dns_until_ms and now_ms - since_ms < PROBATION_MS:
-                listed = listed or published(state.settings.ingress.dns, state.dns_names)
-                rank = 0 if is_planned or record in listed else 1
-            else:
-                rank = 0
-            for group in groups[rank:]:
-                group.add(record)
+            node, age_ms = state.nodes[node_id], now_ms - since_ms
+            if obstacle is None:
+                serving.add(record)
+                has_failed = node.dns_until_ms and not is_planned
+                if not has_failed or age_ms >= PROBATION_MS or is_published(state, node):
+                    proven.add(record)
+            is_passing = obstacle is Obstacle.NO_PROXY and age_ms < NO_PROXY_MS
+            if is_passing or obstacle in (None, Obstacle.SUSPECT):
+                tolerated.add(record)
+        groups = (proven, serving, tolerated, set(records.values()))
         return Addresses(*(tuple(sorted(group)) for group in groups))
 
     def _change(self, name: str, known: DnsName) -> Change | None:

@@ -14,7 +14,7 @@ from cube.model.network.dns import (
     TakeOverRecords,
 )
 from cube.model.network.entry import entry_nodes
-from cube.model.network.published import is_published, node_records, published
+from cube.model.network.published import is_published, node_records
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -62,7 +62,7 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
     if len(names) > DNS_NAMES_MAX:
         return Rejected(RejectReason.LIMIT, f"{DNS_NAMES_MAX} DNS names are the limit")
     draft.dns_names = dict(sorted(names.items()))
-    left = published(body.settings, names) if removed else set()
+    left = {record for one in names.values() for record in one.kept}
     for node in draft.every_node():
         record, until_ms = of_nodes.get(node.id), node.dns_until_ms
         if record in removed:

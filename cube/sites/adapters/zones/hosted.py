@@ -154,7 +154,8 @@ def _translated(otherwise: DnsError, detail: str = "") -> Iterator[None]:
         raise ZoneError(DnsError.NO_LIBRARY, error.name or "") from None
     except requests.HTTPError as error:
         status = 0 if error.response is None else error.response.status_code
-        kind = _HTTP_ERRORS.get(status, DnsError.REJECTED)
+        is_bad_login = status == 400 and otherwise is DnsError.DENIED  # such as a truncated token
+        kind = otherwise if is_bad_login else _HTTP_ERRORS.get(status, DnsError.REJECTED)
         raise ZoneError(kind, f"HTTP {status}" if status else "") from None
     except requests.Timeout:
         raise ZoneError(DnsError.TIMEOUT) from None
