@@ -27,6 +27,8 @@ _log = logging.getLogger(__name__)
 
 
 class RecordLoop:
+    """A loop that runs on every node, and acts only on the leader."""
+
     def __init__(self, states: States, propose: Propose, dns: DnsProvider, clock: Clock) -> None:
         self._states = states
         self._propose = propose

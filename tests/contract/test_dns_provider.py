@@ -178,6 +178,7 @@ _OPTIONS = "auth_token, pdns_server, pdns_server_id, pdns_disable_notify"
         ("powerdns", "pdns_server=http://127.0.0.1:1", DnsFailure(DnsError.UNREACHABLE)),
         ("powerdns", "hunter2=x", DnsFailure(DnsError.BAD_SECRET, _OPTIONS)),
         ("powredns", "", DnsFailure(DnsError.UNKNOWN_PROVIDER, "did you mean powerdns?")),
+        ("softlayer", "", DnsFailure(DnsError.NO_LIBRARY, "SoftLayer")),
         ("localzone", "", DnsFailure(DnsError.UNKNOWN_PROVIDER)),
     ],
 )

@@ -58,10 +58,12 @@ def main() -> None:
     signal.alarm(int(CALL_TIMEOUT_S) + 1)
     line = sys.stdin.buffer.readline()
     request = msgspec.json.decode(line, type=tuple[DnsSettings, bytes, list[Change]])
-    agent, sys.stdout = sys.stdout, sys.stderr  # some providers print
+    agent, sys.stdout = sys.stdout.buffer, sys.stderr  # some providers print
     for listings in _listings(*request):
-        print(msgspec.json.encode(listings).decode(), file=agent, flush=True)
-    print(file=agent, flush=True)
+        agent.write(msgspec.json.encode(listings) + b"\n")
+        agent.flush()
+    agent.write(b"\n")
+    agent.flush()
 
 
 if __name__ == "__main__":

@@ -30,6 +30,14 @@ from cube.sites.core.dns_interface import Change, Listing
 
 # `auto` runs programs to guess a provider, `ddns` hides errors, and `localzone` edits a file.
 LEFT_OUT = frozenset({"auto", "ddns", "localzone"})
+# These modules ignore a missing library until they use it.
+_LIBRARIES = {
+    "gransy": "zeep",
+    "oci": "oci",
+    "qcloud": "tencentcloud",
+    "route53": "boto3",
+    "softlayer": "SoftLayer",
+}
 _HTTP_ERRORS = {401: DnsError.DENIED, 403: DnsError.DENIED, 404: DnsError.NO_ZONE}
 
 
@@ -38,6 +46,8 @@ def provider_names() -> list[str]:
 
 
 class HostedZone:
+    """A Zone whose `options` are the provider module's own, such as `auth_token`."""
+
     def __init__(self, settings: DnsSettings, options: dict[str, str]) -> None:
         provider, zone = settings.provider, settings.zone
         if provider not in (names := provider_names()):
@@ -52,6 +62,8 @@ class HostedZone:
         }
         self._rows: list[dict[str, Any]] | None = None
         with _translated(DnsError.NO_LIBRARY):
+            if provider in _LIBRARIES:
+                importlib.import_module(_LIBRARIES[provider])
             kind = importlib.import_module(f"{providers.__name__}.{provider}").Provider
         parser = argparse.ArgumentParser()
         kind.configure_parser(parser)
@@ -150,20 +162,28 @@ def _translated(otherwise: DnsError, detail: str = "") -> Iterator[None]:
         yield
     except ZoneError:
         raise
-    except ImportError as error:
-        raise ZoneError(DnsError.NO_LIBRARY, error.name or "") from None
-    except requests.HTTPError as error:
-        status = 0 if error.response is None else error.response.status_code
-        is_bad_login = status == 400 and otherwise is DnsError.DENIED  # such as a truncated token
-        kind = otherwise if is_bad_login else _HTTP_ERRORS.get(status, DnsError.REJECTED)
-        raise ZoneError(kind, f"HTTP {status}" if status else "") from None
-    except requests.Timeout:
-        raise ZoneError(DnsError.TIMEOUT) from None
-    except requests.exceptions.SSLError:
-        raise ZoneError(DnsError.UNREACHABLE, "its certificate is not trusted") from None
-    except requests.ConnectionError:
-        raise ZoneError(DnsError.UNREACHABLE) from None
-    except AuthenticationError:
-        raise ZoneError(DnsError.DENIED) from None
-    except Exception:  # noqa: BLE001
-        raise ZoneError(otherwise, detail) from None
+    except Exception as error:  # noqa: BLE001
+        raise _explained(error, otherwise) or ZoneError(otherwise, detail) from None
+
+
+def _explained(error: BaseException | None, otherwise: DnsError) -> ZoneError | None:
+    """Classify an exception. Some modules wrap a network error, so its cause comes first."""
+    match error:
+        case None:
+            return None
+        case requests.HTTPError():
+            status = 0 if error.response is None else error.response.status_code
+            is_bad_login = status == 400 and otherwise is DnsError.DENIED  # a truncated token, say
+            kind = otherwise if is_bad_login else _HTTP_ERRORS.get(status, DnsError.REJECTED)
+            return ZoneError(kind, f"HTTP {status}" if status else "")
+        case requests.Timeout():
+            return ZoneError(DnsError.TIMEOUT)
+        case requests.exceptions.SSLError():
+            return ZoneError(DnsError.UNREACHABLE, "its certificate is not trusted")
+        case requests.ConnectionError() | ConnectionError() | socket.gaierror():
+            return ZoneError(DnsError.UNREACHABLE)
+        case ImportError():
+            return ZoneError(DnsError.NO_LIBRARY, error.name or "")
+        case _:
+            denied = ZoneError(DnsError.DENIED) if isinstance(error, AuthenticationError) else None
+            return _explained(error.__cause__ or error.__context__, otherwise) or denied

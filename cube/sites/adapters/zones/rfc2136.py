@@ -39,6 +39,8 @@ _TSIG_ERRORS = {
 
 
 class DynamicZone:
+    """A Zone that sends all its queries and updates over one TCP connection."""
+
     def __init__(self, zone: str, options: dict[str, str]) -> None:
         self._zone = zone
         try:
