@@ -207,6 +207,14 @@ class Route(msgspec.Struct, frozen=True):
         return len(self.body.__struct_defaults__) == len(self.body.__struct_fields__)
 
 
+def _shares(settings: ApiSettings) -> Shares:
+    return Shares(
+        dict.fromkeys(Lane, settings.streams_max)
+        | {Lane.REQUESTS: settings.requests_max, Lane.HOPS: settings.log_hops_max}
+        | {Lane.TAILS: settings.log_tails_max}
+    )
+
+
 class Api:
     """The objects shared by all requests to one node. Only the event loop may use them."""
 
@@ -249,10 +257,8 @@ class Api:
         self.cluster, self.peers, self.tokens, self.seal = cluster, peers, tokens, seal
         self.read_secret = read_secret  # only to check values, which no response may contain
         self.settings = settings = settings or ApiSettings()
-        self.clock = clock
+        self.clock, self.new_id, self.version = clock, new_id, cube.__version__
         self.host_clock = host_clock or clock  # the clock that timestamps task output
-        self.new_id = new_id
-        self.version = cube.__version__
         # HTTP session for requests to other nodes; stays open while the app is running
         self.session: ClientSession | None = None
         # all nodes serve their API with the same URL scheme
@@ -271,18 +277,13 @@ class Api:
         self.pages = NodePages(
             cluster.state, pages_at, self.scheme, self.now_ms, tokens=access.tokens
         )
-        self.shares = Shares(
-            dict.fromkeys(Lane, settings.streams_max)
-            | {Lane.REQUESTS: settings.requests_max, Lane.HOPS: settings.log_hops_max}
-            | {Lane.TAILS: settings.log_tails_max}
-        )
+        self.shares = _shares(settings)
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or RecordedMetrics()
         self.note = note  # audits a write that bypasses the log; False if it was only counted
         self.sign_ins = SignInCodes()
         self.tunnels = RecentTunnels()
-        self.note_use, self.diagnose, self.sender = note_use, diagnose, sender
-        self.dns = dns
+        self.note_use, self.diagnose, self.sender, self.dns = note_use, diagnose, sender, dns
         # tasks that serve streams; cancelled at shutdown
         self.long_requests: set[asyncio.Task[object]] = set()
         self._request_prefix, self._request_number = new_id()[:8], 0

@@ -15,7 +15,6 @@ from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
-from cube.model.findings import Finding, FindingCode
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.job import (
@@ -33,11 +32,9 @@ from cube.model.job import (
 )
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.network import dns
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.network.floating import LeaseAddress
-from cube.model.notifications import SendError, SendFailure
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown, ShutdownStep
 from cube.model.security.apps import AppAction, ChangeApp
@@ -52,6 +49,7 @@ from cube.model.task import Task
 from cube.model.volume_sets import sets_on
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.statemachine.apply import apply
+from tests.property.outside_services import dns_bodies, notify_bodies
 from tests.support.builders import facts, group, job
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
@@ -301,29 +299,6 @@ TRUST = c.InitTrust(
     GossipKey("aaaaaaaa", b"sealed"),
     TokenRecord(id="bbbbbbbb", hash=b"b" * 32, role=TokenRole.OPERATOR),
 )
-
-
-def dns_bodies() -> st.SearchStrategy[c.Body]:
-    name, records = "a.org", st.sampled_from([(), (dns.address_record("192.0.2.1"),)])
-    reports = st.tuples(st.builds(dns.DnsReport, st.just(name), records, claimed=records))
-    terms, settings = st.integers(1, 3), st.just(dns.DnsSettings())
-    return st.one_of(
-        st.builds(dns.RecordDnsNames, terms, settings, reports, st.sampled_from([(), (name,)])),
-        st.builds(dns.TakeOverRecords, st.fixed_dictionaries({name: records})),
-    )
-
-
-def notify_bodies() -> st.SearchStrategy[c.Body]:
-    names = st.sampled_from(["ops", "mail", "No"])
-    url = c.OwnSecret("notify/ops", bytes(60), 10, bytes(32))
-    found = st.builds(Finding, st.sampled_from(FindingCode), st.just("n1"))
-    failures = st.none() | st.builds(SendFailure, st.sampled_from(SendError))
-    return st.one_of(
-        st.builds(c.AddNotifyTarget, names, st.just(url), st.just("json"), st.booleans()),
-        st.builds(c.RemoveNotifyTarget, names),
-        st.builds(c.RecordFindings, st.tuples(found), st.tuples(found.map(lambda one: one.key))),
-        st.builds(c.RecordDelivery, names, st.integers(-1, 3), failures),
-    )
 
 
 def secret_s(value: bytes) -> c.StoreVersion:

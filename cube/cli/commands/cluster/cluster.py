@@ -21,6 +21,7 @@ from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.output import note, print_json_result, raw, table
 from cube.model.network.certificates import OFF
 from cube.model.units import whole_number
+from cube.model.views.cluster import SettingsView
 from cube.model.views.dns import DnsStatus
 
 SECRET_BYTES = 32  # size of a new [cluster] secret_file, before hex encoding
@@ -95,7 +96,20 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         shown = changed.settings
     else:
         shown = settings.client.settings()
-    rows = [
+    table(["SETTING", "VALUE"], _rows(shown))
+    if shown.dns_provider != OFF and given.keys() & {"dns_provider", "dns_zone"}:
+        for one in settings.client.dns_names():
+            if one.status is DnsStatus.OUTSIDE:
+                note(f"warning: {one.name}: {one.message}")
+        note("next: cube dns ls")
+    if "ingress_address" in given and shown.ingress_address:
+        if len(settings.client.nodes()) == 2:
+            note("warning: the address goes if two hosts lose their quorum; keepalived needs none")
+        note("next: cube status    shows which node holds the address, or why none can")
+
+
+def _rows(shown: SettingsView) -> list[list[str]]:
+    return [
         ["policy", shown.policy],
         ["preemption", "on" if shown.preemption else "off"],
         ["rebalance", "on" if shown.rebalance else "off"],
@@ -122,16 +136,6 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["volume_standby", shown.volume_standby],
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
-    table(["SETTING", "VALUE"], rows)
-    if shown.dns_provider != OFF and given.keys() & {"dns_provider", "dns_zone"}:
-        for one in settings.client.dns_names():
-            if one.status is DnsStatus.OUTSIDE:
-                note(f"warning: {one.name}: {one.message}")
-        note("next: cube dns ls")
-    if "ingress_address" in given and shown.ingress_address:
-        if len(settings.client.nodes()) == 2:
-            note("warning: the address goes if two hosts lose their quorum; keepalived needs none")
-        note("next: cube status    shows which node holds the address, or why none can")
 
 
 # maximum number of digits in a numeric setting; a duration without a unit is in seconds
