@@ -161,7 +161,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         )
 
     def sign_in_code(self) -> SignInCode:
-        """Create a browser sign-in code that only the agent at `address` accepts."""
+        """Create a browser sign-in code for the agent at `address`, or the dashboard's site."""
         return self._write("POST", "/v1/sign-in/codes", SignInCode)
 
     # Secrets and configs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -13,13 +14,16 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from cube.model.ids import NodeId
+from cube.model.middlewares import Middleware
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import SitePlanner
 from tests.contract import test_site_paths, test_site_proxy
 from tests.contract.test_site_paths import Client
 from tests.contract.test_site_proxy import CaddyProcess
 from tests.fakes.mesh_cluster import MeshCluster
+from tests.support.builders import job
 from tests.support.programs import find_program
+from tests.unit.sites.test_proxy_config import web
 from tests.unit.statemachine.test_proxy_ownership import with_sites
 
 pytestmark = pytest.mark.promise("P1")
@@ -103,3 +107,21 @@ async def test_wildcard_gets_only_the_names_that_no_other_site_has(
     for name, expected in (("b.a.org", "*.a.org"), ("ADMIN.a.org", "admin.a.org")):
         assert await certified_name(caddy.ports[1], name, authority) == expected
     assert caddy.ask("/", "b.a.org")[0] == 308
+
+
+async def test_wildcard_gets_no_spelling_of_a_guarded_site_of_the_same_service(
+    caddy: CaddyProcess, backends: dict[str, str]
+) -> None:
+    guard = Middleware(sites=("admin.a.org", "b.a.org/admin"), allow=("192.0.2.0/24",))
+    cluster = MeshCluster("a")
+    group = web("*.a.org", "plain.org", *guard.sites, middlewares=(guard,))
+    cluster.submit(job("web", {"web": group}))
+    planned = SitePlanner(NodeId("id-a")).plan(cluster.state)
+    sites = [replace(site, upstreams=(backends["web"],)) for site in planned]
+    assert await caddy.proxy.load(caddy.document(*sites)) == ""
+    hosts = ("admin.a.org", "Admin.a.org:1", "admin.a.org.", "x,admin.a.org", "%61dmin.a.org")
+    paths = ("/admin", "/Admin", "/admin.php", "//admin", "/x/../admin", "/%61dmin")
+    requests = [*((host, "/") for host in hosts), *(("b.a.org", path) for path in paths)]
+    with contextlib.closing(Client(caddy.ports[1])) as client:
+        assert await client.reach("b.a.org", "/")
+        assert not [request for request in requests if await client.reach(*request)]
