@@ -18,6 +18,9 @@ from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, Restart
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.network.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
+from cube.model.network.floating import AddressReport, Hindrance
+from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
@@ -125,6 +128,22 @@ def pointed_at_n2(then: Callable[[Cluster], object] = repr) -> Cluster:
     return world
 
 
+def with_records(known: DnsName) -> Cluster:
+    world = healthy(ingress=("a.org",))
+    world.do(c.ChangeSettings(ingress=IngressSettings(dns=DnsSettings("rfc2136", "a.org"))))
+    world.do(c.RegisterNode(facts("n1", advertise="192.0.2.1")))
+    world.state = replace(world.state, dns_names={"a.org": known})
+    return world
+
+
+def without_holder() -> Cluster:
+    world, address = healthy(ingress=("a.org",)), "192.0.2.50"
+    world.do(c.ChangeSettings(ingress=IngressSettings(address=address)))
+    for name in ("n1", "n2"):
+        world.do(c.RegisterNode(facts(name, floating=AddressReport(address, Hindrance.NOT_ROOT))))
+    return world
+
+
 def with_standby(then: Callable[[Machine], object]) -> Machine:
     world = shop()
     copy_to_n1(world)
@@ -192,6 +211,15 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         "the backup of volume data failed",
     ),
     CODE.BACKUP_LATE: (without_backup, "shop", "the backup of volume data is late"),
+    CODE.FLOATING_ADDRESS: (without_holder, "web", "no node can hold the floating address"),
+    CODE.DNS_FAILED: (
+        lambda: with_records(DnsName(failure=DnsFailure(DnsError.DENIED))), "web",
+        "the DNS records of a.org cannot follow the nodes",
+    ),
+    CODE.DNS_FOREIGN: (
+        lambda: with_records(DnsName(seen=(address_record("192.0.2.1"),))), "web",
+        "Cube did not create some DNS records of a.org",
+    ),
     CODE.CERTIFICATE: (failed_certificate, "web", "no new certificate for a.org"),
     CODE.WARNING: (healthy, "", "it broke; mend it"),
     CODE.AWAITS_PROMOTION: (
