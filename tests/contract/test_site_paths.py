@@ -247,7 +247,19 @@ async def cube(
         caddy.disk.close()
 
 
-WORDS = ["hook", "admin", "a", "HOOK", "%68ook", "%61dmin", "hookx", "hook;a", "hook%3Ba", ""]
+WORDS = [
+    "hook",
+    "admin",
+    "a",
+    "HOOK",
+    "%68ook",
+    "%61dmin",
+    "hookx",
+    "hook;a",
+    "hook%3Ba",
+    "",
+    "adminx",
+]
 DOTS = ["..", ".", "%2e%2e", ".%2E", "%252e%252e", "..;", "..;a", "..%00", "..#", '.."']
 SLASHES = ["//", "%2f", "%2F", "%252f", "\\", "%5c", "%255C"]
 

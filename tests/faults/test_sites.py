@@ -386,7 +386,7 @@ def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop:
     visitors: dict[str, dict[str, str]] = {}
 
     def reaches_all_tasks(site: Site) -> bool:
-        arrivals = [(task_of(new := authorization("ann"), site), new) for _ in range(30)]
+        arrivals = [(task_of(new := authorization("ann"), site), new) for _ in range(12)]
         visitors.update(found := {task: headers for task, headers in arrivals if task})
         return len(found) == 3
 

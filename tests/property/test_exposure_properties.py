@@ -38,6 +38,7 @@ STEPS: list[Tree] = [
     {"redirect_from": "/admin", "redirect_to": "/"},
     {"request_headers": {"X-User": "guest"}},
     {"compress": True},
+    {"allow": ["192.0.2.1"]},
 ]
 
 
@@ -180,6 +181,8 @@ def through(steps: list[Tree], url: str, *, is_tls: bool) -> Request | None:
     """Return what the middlewares make of a request, or None if they answer it themselves."""
     path, user = url.removeprefix("a.org"), "forged"
     for step in steps:
+        if step.get("allow"):  # the client is a stranger
+            return None
         if step.get("redirect_from") and re.search(step["redirect_from"], f"https://a.org{path}"):
             return None
         for prefix in step.get("strip_prefixes", ()):
@@ -188,17 +191,25 @@ def through(steps: list[Tree], url: str, *, is_tls: bool) -> Request | None:
     return Request(path, user, is_tls)
 
 
-def intended(file: Tree, url: str) -> tuple[str, int, Request] | None:
-    """Return the group, the port and the request that a job file makes of a URL, if any."""
+def route_of(file: Tree, url: str) -> tuple[str, list[Tree]]:
+    """Return the group and the middlewares that a job file has for a URL. The group may be ""."""
     groups = file["groups"]
     sites = {site: name for name, group in groups.items() for site in group.get("ingress", ())}
     site = max((site for site in sites if contains(site, url)), key=len, default="")
     if not site:
+        return "", []
+    steps = groups[sites[site]]["middlewares"]
+    return sites[site], [step for step in steps if site in step.get("sites", [site])]
+
+
+def intended(file: Tree, url: str) -> tuple[str, int, Request] | None:
+    """Return the group, the port and the request that a job file makes of a URL, if any."""
+    name, steps = route_of(file, url)
+    if not name:
         return None
-    group = groups[sites[site]]
-    steps = [step for step in group["middlewares"] if site in step.get("sites", [site])]
+    group = file["groups"][name]
     request = through(steps, url, is_tls=group["ingress_tls"])
-    return (sites[site], site_target(group), request) if request else None
+    return (name, site_target(group), request) if request else None
 
 
 class Rollout:
@@ -256,6 +267,8 @@ class Rollout:
         newest = self.history[-1]["groups"].values()
         sites = [site for one in newest for site in one.get("ingress", ())]
         assert any(contains(site, url) for site in sites), "the site was removed"
+        steps = route_of(self.history[-1], url)[1]
+        assert not any("allow" in step for step in steps), "the newest version keeps strangers out"
         # Versions with the same container share their tasks, which are updated in place.
         allowed = [
             intended(file, url)

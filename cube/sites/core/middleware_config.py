@@ -91,7 +91,7 @@ def proxy_headers(steps: Sequence[Middleware], *, is_tls: bool) -> dict[str, obj
 
 def _request_headers(step: Middleware) -> dict[str, str]:
     """Return the step's headers, with the user's name, which a client could list in Connection."""
-    name = step.basic_auth and step.basic_auth.user_header
+    name = step.basic_auth.user_header if step.basic_auth else ""
     return ({name: USER_NAME} if name else {}) | step.request_headers
 
 
