@@ -23,7 +23,7 @@ import pytest
 
 from cube.compose.project import Composed
 from cube.model.network.ingress import sites_of
-from cube.model.security.logins import parse_users
+from cube.model.security.logins import Users, parse_users
 from cube.sites.core.proxy_config import Site
 from tests.contract import test_site_proxy
 from tests.contract.test_site_proxy import CaddyProcess
@@ -105,7 +105,7 @@ def converted(host: str, backends: dict[str, str]) -> Composed:
 
 
 def cube_document(caddy: CaddyProcess, backends: dict[str, str]) -> bytes:
-    sites, users = [], {}
+    sites, users = [], dict[str, Users]()
     for host in LAYOUTS:  # one project could not have so many sites
         project = converted(host, backends)
         users |= {value.ref.name: parse_users(value.data) for value in project.to_store}
