@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from cube.model import commands as c
 from cube.model.findings import Finding, FindingCode
 from cube.model.network import dns
+from cube.model.network.lookups import Destination, Lookup
 from cube.model.notifications import SendError, SendFailure
 
 
@@ -14,7 +15,9 @@ def dns_bodies() -> st.SearchStrategy[c.Body]:
     name, records = "a.org", st.sampled_from([(), (dns.address_record("192.0.2.1"),)])
     reports = st.tuples(st.builds(dns.DnsReport, st.just(name), records, claimed=records))
     terms, settings = st.integers(1, 3), st.just(dns.DnsSettings())
+    destinations = st.sampled_from([(), (Destination("192.0.2.1"),)])
     return st.one_of(
+        st.builds(c.RecordLookups, st.tuples(st.builds(Lookup, st.just(name), destinations))),
         st.builds(dns.RecordDnsNames, terms, settings, reports, st.sampled_from([(), (name,)])),
         st.builds(dns.TakeOverRecords, st.fixed_dictionaries({name: records})),
     )

@@ -15,7 +15,7 @@ import pytest
 from cube.model import commands as c
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import differences, digest, load
-from tests.property import histories
+from tests.property import histories, outside_services
 from tests.releases.recording import read, record
 from tests.releases.supported import RELEASES
 from tests.support.invariants import violations
@@ -59,6 +59,8 @@ def test_recording_generated_command_logs_twice_produces_identical_files(tmp_pat
 
 
 def test_generated_histories_cover_every_command_type() -> None:
-    drawn = set(re.findall(r"\w+", inspect.getsource(histories)))
+    drawn = set(
+        re.findall(r"\w+", inspect.getsource(histories) + inspect.getsource(outside_services))
+    )
     missing = [kind.__name__ for kind in get_args(c.Body) if kind.__name__ not in drawn]
     assert missing == [], "add these to bodies() in tests/property/histories.py"
