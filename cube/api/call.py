@@ -52,10 +52,10 @@ from cube.model.diagnostics.forecast import Forecast
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId
 from cube.model.levels import TOKENS_LEVEL
+from cube.model.logins import ReadSecret
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
 from cube.model.security.audit import AuditNote
-from cube.model.security.logins import ReadSecret
 from cube.model.security.trust import TOKEN_USE_STEP_MS
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs

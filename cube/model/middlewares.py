@@ -15,7 +15,7 @@ RESERVED_ADDRESSES = IPv4Network("240.0.0.0/4")
 
 
 class BasicAuth(msgspec.Struct, frozen=True):
-    """A login. `secret` holds its users (see cube.model.security.logins)."""
+    """A login. `secret` holds its users (see cube.model.logins)."""
 
     secret: str = ""
     user_header: str = ""  # the request header that gets the user's name

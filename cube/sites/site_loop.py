@@ -15,10 +15,10 @@ from cube.model.derived import are_same
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch
+from cube.model.logins import Users, users_of
 from cube.model.middlewares import login_secrets
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
-from cube.model.security.logins import Users, users_of
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
 from cube.sites.core.balancer_config import wants_visitors

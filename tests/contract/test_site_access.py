@@ -21,8 +21,8 @@ from aiohttp import web
 from msgspec.structs import replace
 from yarl import URL
 
+from cube.model.logins import parse_users
 from cube.model.middlewares import BasicAuth, Middleware
-from cube.model.security.logins import parse_users
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site
 from cube.sites.core.sticky_config import ONLY_TASK, Sticky

@@ -22,8 +22,8 @@ from urllib.parse import unquote
 import pytest
 
 from cube.compose.project import Composed
+from cube.model.logins import Users, parse_users
 from cube.model.network.ingress import sites_of
-from cube.model.security.logins import Users, parse_users
 from cube.sites.core.proxy_config import Site
 from tests.contract import test_site_proxy
 from tests.contract.test_site_proxy import CaddyProcess

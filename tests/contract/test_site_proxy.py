@@ -19,8 +19,8 @@ from aiohttp import web
 
 from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
+from cube.model.logins import Users
 from cube.model.network.ingress import ADMIN_DIRECTORY, DIRECTORY
-from cube.model.security.logins import Users
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Certificate, Site, document

@@ -10,7 +10,7 @@ from typing import Any
 
 from cube.compose.routes.route import USERS_FILE, split_list
 from cube.model.errors import BadPacket
-from cube.model.security.logins import parse_users
+from cube.model.logins import parse_users
 
 # Names the middleware that an option belongs to. No label has this key, because it is in upper case.
 _OWNER = "basicauth.OWNER"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Network
 
+from cube.model.logins import Users
 from cube.model.middlewares import RESERVED_ADDRESSES, Guard
-from cube.model.security.logins import Users
 
 Handler = dict[str, object]
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from cube.model.logins import Users
 from cube.model.middlewares import Middleware
-from cube.model.security.logins import Users
 from cube.sites.core.access_config import USER_NAME, Handler, guard_handlers
 
 AMBIGUOUS_PATH: Handler = {

@@ -19,6 +19,7 @@ from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
 from cube.model.exposure import newest_group
 from cube.model.ids import JobId, NodeId
+from cube.model.logins import Users
 from cube.model.middlewares import Middleware, guards_of
 from cube.model.network.addressing import gateway, service_address, task_address
 from cube.model.network.ingress import (
@@ -42,7 +43,6 @@ from cube.model.network.ingress import (
 )
 from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
-from cube.model.security.logins import Users
 from cube.model.task import Task
 from cube.sites.core.access_config import client_routes, guard_handlers
 from cube.sites.core.access_log import LOGGING, VISITOR_ROUTE

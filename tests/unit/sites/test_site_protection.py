@@ -16,11 +16,11 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import JobSpec
 from cube.model.levels import LEVEL, spec_for_level, usable
 from cube.model.lifecycle import NodeStatus
+from cube.model.logins import parse_users
 from cube.model.middlewares import login_secrets
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.protection import stale_proxies
 from cube.model.security.apps import AppAction, ChangeApp
-from cube.model.security.logins import parse_users
 from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_config import SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address

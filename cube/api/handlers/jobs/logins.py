@@ -9,8 +9,8 @@ from cube.api.errors import Problem, invalid
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.errors import BadPacket
 from cube.model.job import JobSpec
+from cube.model.logins import parse_users, users_of
 from cube.model.middlewares import login_secrets
-from cube.model.security.logins import parse_users, users_of
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
 
