@@ -55,7 +55,7 @@ class Proxy:
 
     async def send(self, target: str, *headers: str, method: str = "GET") -> int:
         """Send a request exactly as given, and return the status."""
-        context = ssl.create_default_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", self.caddy.ports[1], ssl=context, server_hostname="shop.org"

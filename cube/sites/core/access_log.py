@@ -26,8 +26,9 @@ CLIENT_LEFT = 499  # the status that nginx logs if the client did not wait for t
 _ACCESS_LOGGER = "http.log.access"
 
 # Keeps the path, and the character that starts its query, fragment or `;parameters`. An absolute
-# URL loses its authority, which may hold a password.
-_URI = rf"(?s)^(?:[^/?#]*://)?[^/?#]*([^?#;]{{0,{PATH_CHARS_MAX}}}[?#;]?).*"
+# URL loses its authority, which may hold a password. Go uses its fast matcher only for patterns of
+# up to 500 instructions, and `{0,N}` would take 2N.
+_URI = rf"(?s)^(?:[^/?#]*://)?[^/?#]*([^?#;]{{{PATH_CHARS_MAX}}}|[^?#;]*[?#;]?).*"
 _CUT = {"filter": "regexp", "regexp": f"(?s)^(.{{{FIELD_CHARS_MAX}}}).*", "value": "$1"}
 _DELETED = (
     "request>headers",
