@@ -21,7 +21,8 @@ DEBOUNCE_S = 0.02
 PROPOSAL_S = 2.0  # a later acceptance would leave little of the term
 RETRY_S = 0.1
 # After a host has removed the address, its connections go on until another host announces it, and
-# new clients repeat their SYN. Requests get this long to finish. After 3 s, new clients give up.
+# new clients repeat their SYN. Requests get this long to finish. A host that forwards their SYN
+# refuses them after 3 s.
 LINGER_S = 0.8
 LEAVE_S = 4.0  # how long the agent's exit may be delayed
 

@@ -104,6 +104,8 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     ):
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))
+            # An installed engine does this too. Otherwise a slow handover gets ICMP errors.
+            cluster.run(agent.number, "iptables", "-P", "FORWARD", "DROP")
         (directory / "credentials").write_text(bind.credentials)
         (directory / "shop.toml").write_text(JOB)
         cluster.cube("secret", "set", "dns/credentials", str(directory / "credentials"))
@@ -166,7 +168,7 @@ def test_no_request_to_the_floating_address_fails_in_a_restart_or_a_drain(shop: 
         assert shop.holders() == [holder]
         cluster.wait_ready(cluster.start(holder))
         shop.wait_until_whole()
-        assert shop.holders() == [holder]
+        assert shop.holders() == [holder], cluster.logs()
         cluster.cube("node", "drain", "--detach", holder.name)
         shop.holder(but=holder)
     assert visits.failures == []

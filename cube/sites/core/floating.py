@@ -30,7 +30,8 @@ from cube.model.network.floating import AddressLease, AddressReport, Hindrance, 
 from cube.model.network.ingress import INGRESS_JOB
 
 TERM_MS = 4_500  # a lifetime of four seconds, which outlasts an election
-RESTART_TERM_MS = 30_000  # also how long the address is gone if the host dies during a restart
+# The default of restart_grace. It is also how long the address is gone if the host dies meanwhile.
+RESTART_TERM_MS = 60_000
 RENEW_MS = 1_000
 # The kernel looks for expired addresses at most once a second (check_lifetime in devinet.c), and
 # its timers may be late by an eighth of their length.

@@ -174,7 +174,7 @@ def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
 async def disturb(cluster: Cluster, agent: Agent, rng: random.Random) -> None:
     """Cause a random fault, and end it."""
-    length_s = rng.choice([0.5, 3, 5, 7, 12, 40]) * rng.uniform(0.8, 1.2)
+    length_s = rng.choice([0.5, 3, 5, 7, 12, 70]) * rng.uniform(0.8, 1.2)
     match rng.choice(["kill", "stop", "restart", "restart", "freeze", "cut", "drain", "other"]):
         case "kill" | "stop" | "restart" as how:
             if how != "kill":
@@ -216,7 +216,7 @@ async def overlaps_under_faults(seed: int) -> list[str]:
         await asyncio.sleep(rng.uniform(0, 10))
     await asyncio.gather(*faults.values())
     cluster.delay_s, cluster.is_lost = lambda: 0.01, bool
-    await asyncio.sleep(50)
+    await asyncio.sleep(80)
     holder = await cluster.settle()
     assert await cluster.watch(10) == [(holder.name, 0)]
     assert not any(agent.task.done() for agent in cluster.agents.values())
@@ -271,9 +271,9 @@ async def test_holder_keeps_the_address_during_an_election() -> None:
 async def test_holder_keeps_the_address_during_a_restart_and_is_then_replaced_quickly() -> None:
     cluster = Cluster(FakeLan())
     holder = await cluster.settle()
-    watching = asyncio.create_task(cluster.watch(23))
+    watching = asyncio.create_task(cluster.watch(53))
     await holder.stop(restarts=True)
-    await asyncio.sleep(20)
+    await asyncio.sleep(50)
     holder.start()
     assert await watching == [(holder.name, 0)]
     holder.task.cancel()
