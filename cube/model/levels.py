@@ -216,9 +216,10 @@ def features_used(value: object, since: Mapping[str, int]) -> Iterator[str]:
             for field in _fields(kind):
                 inner = getattr(value, field.name)
                 name = f"{kind.__name__}.{field.name}"
+                is_new = name in since or type(inner).__name__ in since
+                if is_new and inner == default_of(field):
+                    continue
                 if name in since:
-                    if inner == default_of(field):
-                        continue
                     yield name
                 yield from features_used(inner, since)
         case enum.Enum():
