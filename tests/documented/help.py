@@ -26,6 +26,7 @@ NOT_RUN = {
     "cube exec shop.web.0   ": "needs a terminal",
     "cube port-forward": "runs until it is interrupted, and has tests of its own",
     "cube login": "needs another host",
+    "cube logs shop --requests": "needs a site",
     "cube context use": "needs a login",
     "cube context rm": "needs a login",
     "cube node rm": "needs a node that is lost",
