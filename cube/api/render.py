@@ -23,7 +23,7 @@ from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
 from cube.model.job import JobSpec
 from cube.model.network.addressing import NetworkSettings, node_network
-from cube.model.network.published import is_published
+from cube.model.published_records import is_published
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
 from cube.model.views.cluster import (

@@ -15,6 +15,7 @@ from cube.model.autoscaling import ScaleDecision
 from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.derived import once_per_change
+from cube.model.dns import DnsName
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.platforms import Processor, processor_of
 from cube.model.images.references import digest_in
@@ -32,7 +33,6 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
-from cube.model.network.dns import DnsName
 from cube.model.network.floating import NO_LEASE, AddressLease, AddressReport
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Lookup

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.dns import DNS_SECRET
 from cube.model.encoding.content import default_of
 from cube.model.errors import DataTooOld, TooOld
 from cube.model.images.platforms import architecture_of
@@ -35,7 +36,6 @@ from cube.model.job import (
     JobSpec,
     PortSpec,
 )
-from cube.model.network.dns import DNS_SECRET
 from cube.model.network.ingress import is_wildcard
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp

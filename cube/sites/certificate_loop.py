@@ -25,9 +25,9 @@ from cube.model.commands import (
     OwnSecret,
 )
 from cube.model.derived import are_same
+from cube.model.dns import Record, RecordType
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.network.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
-from cube.model.network.dns import Record, RecordType
 from cube.model.network.ingress import is_wildcard
 from cube.model.outcome import Rejected
 from cube.model.storage.stored_values import CERT, StoredKind, StoredRef

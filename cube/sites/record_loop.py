@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
+from cube.model.dns import DnsName, DnsReport, DnsSettings, RecordDnsNames
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.network.dns import DnsName, DnsReport, DnsSettings, RecordDnsNames
 from cube.model.outcome import Rejected
 from cube.ports.clock import Clock
 from cube.sites.core.dns_interface import DnsProvider

@@ -14,8 +14,8 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.commands.storage import AdoptVolume, ReportVolumes
+from cube.model.dns import RecordDnsNames, TakeOverRecords
 from cube.model.events import Event
-from cube.model.network.dns import RecordDnsNames, TakeOverRecords
 from cube.model.network.floating import LeaseAddress
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown

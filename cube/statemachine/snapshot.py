@@ -23,6 +23,7 @@ from cube.model.cluster import (
     port_key,
     published_keys,
 )
+from cube.model.dns import DnsName
 from cube.model.encoding import codec
 from cube.model.encoding.content import default_of
 from cube.model.errors import BadPacket
@@ -32,7 +33,6 @@ from cube.model.levels import check_level
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
-from cube.model.network.dns import DnsName
 from cube.model.network.floating import NO_LEASE, AddressLease
 from cube.model.network.lookups import Lookup
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications

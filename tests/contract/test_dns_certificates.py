@@ -13,8 +13,8 @@ import dns.resolver
 import pytest
 
 from cube.model import commands as c
+from cube.model.dns import DnsSettings
 from cube.model.network.certificates import CertificateSettings
-from cube.model.network.dns import DnsSettings
 from cube.model.network.ingress import IngressSettings
 from cube.sites.adapters.acme import authority, propagation
 from cube.sites.adapters.acme.propagation import Server, await_record, name_servers

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from cube.model.network.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
+from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
 from cube.sites.adapters.zones.provider import MODULE, ProcessDnsProvider
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
 from tests.fakes.dns_provider import FakeDnsProvider

@@ -9,10 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cube.model import commands as c
-from cube.model.errors import Unavailable
-from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.model.network.dns import (
+from cube.model.dns import (
     DnsReport,
     DnsSettings,
     Record,
@@ -20,6 +17,9 @@ from cube.model.network.dns import (
     TakeOverRecords,
     address_record,
 )
+from cube.model.errors import Unavailable
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import INGRESS_JOB, ingress_job
 from cube.model.outcome import Outcome
 from cube.ports.cluster import Proposed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from cube.model.network.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
+from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
 from cube.sites.core.dns_interface import Change, Listing
 
 

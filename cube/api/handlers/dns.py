@@ -7,7 +7,7 @@ import msgspec
 from cube.api import query
 from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
-from cube.model.network.dns import Record, TakeOverRecords
+from cube.model.dns import Record, TakeOverRecords
 from cube.model.outcome import Done
 from cube.model.views.answers import Page
 from cube.model.views.dns import DnsNameView, RecordsTakenOver

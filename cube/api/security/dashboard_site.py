@@ -12,8 +12,8 @@ from aiohttp import web
 
 from cube.api.errors import Problem
 from cube.model.cluster import ClusterState
+from cube.model.entry_nodes import proxy_addresses
 from cube.model.ids import NodeId
-from cube.model.network.entry import proxy_addresses
 from cube.model.network.ingress import DASHBOARD_HEADER
 
 

@@ -15,7 +15,7 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
-from cube.model.network.dns import DNS_SECRET
+from cube.model.dns import DNS_SECRET
 from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural

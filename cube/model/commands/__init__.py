@@ -87,8 +87,8 @@ from cube.model.commands.trust import (
     UseGossipKey,
     UseJoinToken,
 )
+from cube.model.dns import RecordDnsNames, TakeOverRecords
 from cube.model.ids import CommandId
-from cube.model.network.dns import RecordDnsNames, TakeOverRecords
 from cube.model.network.floating import LeaseAddress
 from cube.model.network.lookups import RecordLookups
 from cube.model.restarts import AnnounceRestart, AnnounceShutdown

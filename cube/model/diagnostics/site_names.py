@@ -8,14 +8,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Node, in_mesh, port_key
+from cube.model.dns import DnsName, Record
+from cube.model.entry_nodes import Obstacle, obstacles
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
-from cube.model.network.dns import DnsName, Record
-from cube.model.network.entry import Obstacle, obstacles
 from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
 from cube.model.network.lookups import Lookup
-from cube.model.network.published import node_records
+from cube.model.published_records import node_records
 from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from cube.model.dns import DnsSettings
 from cube.model.images.references import DEFAULT_REGISTRY
 from cube.model.job import (
     CheckSpec,
@@ -19,7 +20,6 @@ from cube.model.job import (
     Protocol,
     UpdatePolicy,
 )
-from cube.model.network.dns import DnsSettings
 from cube.model.resources import ASSUMED
 
 INGRESS_JOB = "cube-ingress"

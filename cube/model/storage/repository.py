@@ -12,7 +12,7 @@ import contextlib
 import re
 from urllib.parse import quote
 
-from cube.model.network.dns import DNS_SECRET, parse_options
+from cube.model.dns import DNS_SECRET, parse_options
 
 # The names of these secrets contain a slash, so no job can use them. Only operators can set them.
 PASSWORD_SECRET = "backup/password"

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 import msgspec
 
+from cube.model.dns import DNS_SECRET
 from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
 from cube.model.middlewares import login_secrets
-from cube.model.network.dns import DNS_SECRET
 from cube.model.storage.repository import BACKUP_SECRETS
 
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")

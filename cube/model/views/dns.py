@@ -6,7 +6,7 @@ import enum
 
 import msgspec
 
-from cube.model.network.dns import Record
+from cube.model.dns import Record
 
 
 class DnsStatus(enum.StrEnum):

@@ -15,11 +15,11 @@ import immutables
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.derived import are_same
+from cube.model.entry_nodes import proxy_addresses
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import KeptAddress, gateway
-from cube.model.network.entry import proxy_addresses
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.parsing.addresses import is_loopback, split_address
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_version

@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cube.model.cluster import ClusterState
+from cube.model.dns import DNS_SECRET
 from cube.model.network.certificates import (
     OFF,
     CertificateSettings,
     CertificateStage,
     SiteCertificate,
 )
-from cube.model.network.dns import DNS_SECRET
 from cube.model.network.ingress import is_wildcard, wildcard_of
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 

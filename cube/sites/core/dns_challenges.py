@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cube.model.dns import DnsSettings, RecordType
 from cube.model.network.certificates import SiteCertificate
-from cube.model.network.dns import DnsSettings, RecordType
 from cube.model.storage.stored_values import CERT
 from cube.sites.core.acme_interface import NameCheckResult, challenge_name
 from cube.sites.core.dns_interface import Listing

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.network.dns import DnsFailure, DnsSettings, Record
+from cube.model.dns import DnsFailure, DnsSettings, Record
 
 CALL_TIMEOUT_S = 25.0  # shorter than a client's timeout
 

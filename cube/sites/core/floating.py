@@ -23,9 +23,9 @@ from typing import Protocol
 import msgspec
 
 from cube.model.cluster import ClusterState, Node, in_mesh
+from cube.model.entry_nodes import Obstacle, obstacles
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.network.entry import Obstacle, obstacles
 from cube.model.network.floating import AddressLease, AddressReport, Hindrance, LeaseAddress
 from cube.model.network.ingress import INGRESS_JOB
 

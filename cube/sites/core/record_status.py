@@ -6,11 +6,11 @@ import shlex
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Job
+from cube.model.dns import DnsName
+from cube.model.entry_nodes import public_addresses
 from cube.model.findings import Finding, FindingCode
 from cube.model.job import JobSpec
-from cube.model.network.dns import DnsName
-from cube.model.network.entry import public_addresses
-from cube.model.network.published import node_records
+from cube.model.published_records import node_records
 from cube.model.units import format_duration, listed
 from cube.model.views.dns import DnsNameView, DnsStatus
 from cube.sites.core.certified_names import certified_names, names_of, reported_groups

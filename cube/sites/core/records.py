@@ -20,8 +20,7 @@ from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState
 from cube.model.derived import are_same
-from cube.model.ids import NodeId
-from cube.model.network.dns import (
+from cube.model.dns import (
     DNS_NAMES_MAX,
     DNS_SECRET,
     RFC2136,
@@ -30,8 +29,9 @@ from cube.model.network.dns import (
     Record,
     RecordType,
 )
-from cube.model.network.entry import Obstacle, obstacles
-from cube.model.network.published import is_published, node_records
+from cube.model.entry_nodes import Obstacle, obstacles
+from cube.model.ids import NodeId
+from cube.model.published_records import is_published, node_records
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.sites.core.certified_names import certified_names
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing

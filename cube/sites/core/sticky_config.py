@@ -45,7 +45,7 @@ def sticky_handlers(sticky: Sticky, spelling: Callable[[str], str]) -> list[Hand
     """
     addresses = [spelling(address) for _, address in sticky.tasks]
     following = [*addresses[1:], *addresses[:1]]
-    attempts = {
+    attempts: Handler = {
         "handler": "map",
         "source": "after {http.reverse_proxy.upstream.port}",  # which each attempt sets
         "destinations": sticky.upstreams,

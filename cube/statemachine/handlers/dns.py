@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cube.model.cluster import Node
-from cube.model.network.dns import (
+from cube.model.dns import (
     DNS_NAMES_MAX,
     TTL_S_MAX,
     DnsName,
@@ -13,9 +13,9 @@ from cube.model.network.dns import (
     RecordDnsNames,
     TakeOverRecords,
 )
-from cube.model.network.entry import entry_nodes
-from cube.model.network.published import is_published, node_records
+from cube.model.entry_nodes import entry_nodes
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.published_records import is_published, node_records
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 

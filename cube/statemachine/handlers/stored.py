@@ -13,9 +13,9 @@ import msgspec
 from cube.model import commands as c
 from cube.model.belongings import is_from_project
 from cube.model.cluster import Job
+from cube.model.dns import DNS_SECRET
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
-from cube.model.network.dns import DNS_SECRET
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind

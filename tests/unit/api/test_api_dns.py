@@ -8,9 +8,7 @@ from msgspec.structs import replace
 from cube.api.security.app_scope import view_for
 from cube.cli.exits import CONFLICT, NOT_FOUND, OK, TIMED_OUT, USAGE
 from cube.model import commands as c
-from cube.model.job import SecretRef
-from cube.model.levels import usable
-from cube.model.network.dns import (
+from cube.model.dns import (
     DNS_SECRET,
     DnsError,
     DnsFailure,
@@ -20,6 +18,8 @@ from cube.model.network.dns import (
     address_record,
     parse_options,
 )
+from cube.model.job import SecretRef
+from cube.model.levels import usable
 from cube.model.network.ingress import IngressSettings
 from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp

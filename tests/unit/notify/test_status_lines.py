@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
+from cube.model.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
 from cube.model.findings import FindingCode, Topic
 from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, RestartPolicy, UpdatePolicy
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
-from cube.model.network.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
 from cube.model.network.floating import AddressReport, Hindrance
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Destination, Lookup

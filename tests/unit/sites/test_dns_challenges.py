@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from cube.api.security.app_scope import view_for
 from cube.model import commands as c
+from cube.model.dns import DNS_SECRET, DnsError, DnsFailure, DnsSettings, Record, RecordType
 from cube.model.network.certificates import OFF, CertificateSettings, CertificateStage
-from cube.model.network.dns import DNS_SECRET, DnsError, DnsFailure, DnsSettings, Record, RecordType
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.stored_values import StoredKind

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model.cluster import Node, port_key
+from cube.model.entry_nodes import Obstacle, entry_nodes, obstacles, public_addresses
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import BRAKED, Desired, Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh
-from cube.model.network.entry import Obstacle, entry_nodes, obstacles, public_addresses
 from cube.model.network.ingress import FORWARDED_PORT
 from cube.model.restarts import Shutdown
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts

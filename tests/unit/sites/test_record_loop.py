@@ -12,10 +12,10 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.diagnostics.site_names import reaches, site_findings, site_forecasts
+from cube.model.dns import DnsError, DnsFailure, Record, RecordType, TakeOverRecords
 from cube.model.findings import describe
 from cube.model.ids import NodeId
 from cube.model.lifecycle import BRAKED, Health
-from cube.model.network.dns import DnsError, DnsFailure, Record, RecordType, TakeOverRecords
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.lookups import Destination, Lookup, RecordLookups
 from cube.model.outcome import Rejected

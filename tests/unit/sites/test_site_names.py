@@ -15,13 +15,13 @@ from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts, port_key
 from cube.model.diagnostics.site_names import site_findings
+from cube.model.dns import DnsName, DnsSettings, address_record
 from cube.model.errors import Unavailable
 from cube.model.findings import Finding, FindingCode, describe
 from cube.model.ids import NodeId
 from cube.model.job import PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import Mesh
-from cube.model.network.dns import DnsName, DnsSettings, address_record
 from cube.model.outcome import Done
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash

@@ -19,12 +19,7 @@ from cube.model.cluster import (
     ClusterState,
 )
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.errors import VolumeFailed
-from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
-from cube.model.job import PlacementPolicy
-from cube.model.network.addressing import RANGES, NetworkSettings, Transport
-from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
-from cube.model.network.dns import (
+from cube.model.dns import (
     DNS_SECRET,
     PROVIDER,
     RFC2136,
@@ -33,6 +28,11 @@ from cube.model.network.dns import (
     ZONE,
     DnsSettings,
 )
+from cube.model.errors import VolumeFailed
+from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
+from cube.model.job import PlacementPolicy
+from cube.model.network.addressing import RANGES, NetworkSettings, Transport
+from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings, has_valid_punycode
 from cube.model.outcome import Done
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback

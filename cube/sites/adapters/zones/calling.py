@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from cube.model.network.dns import RFC2136, DnsError, DnsSettings, parse_options
+from cube.model.dns import RFC2136, DnsError, DnsSettings, parse_options
 from cube.sites.adapters.zones.zone import Zone, ZoneError
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
 

@@ -24,7 +24,7 @@ from lexicon.config import ConfigResolver
 from lexicon.exceptions import AuthenticationError
 from lexicon.interfaces import Provider
 
-from cube.model.network.dns import RFC2136, DnsError, DnsSettings, Record, RecordType
+from cube.model.dns import RFC2136, DnsError, DnsSettings, Record, RecordType
 from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
 from cube.sites.core.dns_interface import Change, Listing
 
@@ -72,8 +72,9 @@ class HostedZone:
         if options.keys() - known.keys():
             raise ZoneError(DnsError.BAD_SECRET, accepted)
         self._general[provider] = known | options
+        resolver = ConfigResolver()  # type: ignore[no-untyped-call]
         with _translated(DnsError.BAD_SECRET, accepted):
-            self._provider: Provider = kind(ConfigResolver().with_dict(self._general))
+            self._provider: Provider = kind(resolver.with_dict(self._general))
         with _translated(DnsError.DENIED):
             self._provider.authenticate()
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from cube.model.dns import DNS_SECRET, DnsError, DnsFailure, DnsSettings
 from cube.model.errors import Unavailable
-from cube.model.network.dns import DNS_SECRET, DnsError, DnsFailure, DnsSettings
 from cube.sites.adapters.child import running
 from cube.sites.core.dns_interface import CALL_TIMEOUT_S, Change, Listing
 

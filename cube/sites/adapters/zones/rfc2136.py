@@ -21,7 +21,7 @@ import dns.tsig
 import dns.update
 from dns.rdtypes.ANY.TXT import TXT
 
-from cube.model.network.dns import DnsError, Record, RecordType
+from cube.model.dns import DnsError, Record, RecordType
 from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
 from cube.sites.core.dns_interface import Change, Listing
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from cube.model.network.dns import DnsError, DnsFailure
+from cube.model.dns import DnsError, DnsFailure
 from cube.sites.core.dns_interface import Change, Listing
 
 REQUEST_TIMEOUT_S = 10

@@ -19,11 +19,11 @@ from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.dns import DnsSettings
 from cube.model.encoding.saved_state import encode_head, signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
 from cube.model.levels import LEVEL, OLDEST_LEVEL
-from cube.model.network.dns import DnsSettings
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.storage.operations import VolumeSettings

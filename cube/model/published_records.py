@@ -6,9 +6,9 @@ import ipaddress
 from collections.abc import Mapping
 
 from cube.model.cluster import ClusterState, Node
+from cube.model.dns import Record, address_record
+from cube.model.entry_nodes import public_addresses
 from cube.model.ids import NodeId
-from cube.model.network.dns import Record, address_record
-from cube.model.network.entry import public_addresses
 
 # `is_private` would also include the ranges that are reserved for documentation.
 _PRIVATE = tuple(
