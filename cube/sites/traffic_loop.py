@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
@@ -43,7 +43,7 @@ class TrafficLoop:
         self.log = store
         self._clock = clock
         self._claims = SiteClaims(spool.load_claims())
-        self._sites: Container[SiteKey] = ()
+        self._sites: set[SiteKey] = set()
         self._history = TrafficHistory()
         self._is_started, self._has_changed = asyncio.Event(), asyncio.Event()
         self._errors = LogThrottle()

@@ -16,7 +16,10 @@ pytestmark = [pytest.mark.root]
 
 async def test_job_page_charts_each_site_and_lists_its_requests(tmp_path: Path) -> None:
     world = sample.Sample({"office": 1})
-    web = {"ingress": ["shop.org", "quiet.org"], "ports": {"http": {"target": 80}}}
+    web: dict[str, object] = {
+        "ingress": ["shop.org", "quiet.org"],
+        "ports": {"http": {"target": 80}},
+    }
     world.run("shop", web=web)
     async with open_dashboard(world, tmp_path) as (api, browser):
         traffic = attach_traffic(api, tmp_path / "data")

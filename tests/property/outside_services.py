@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from cube.model import commands as c
+from cube.model import dns
 from cube.model.findings import Finding, FindingCode
-from cube.model.network import dns
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.notifications import SendError, SendFailure
 

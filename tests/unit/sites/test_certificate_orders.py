@@ -30,6 +30,7 @@ from cube.sites.core.certificates import (
     RETRY_MS,
     RETRY_MS_MAX,
     UNANSWERED_MS,
+    CleanUp,
     ForgetNames,
     OrderNext,
     SleepUntil,
@@ -244,8 +245,8 @@ class _World:
     def step(self, answer: str) -> None:
         decision = decide(self.state, self.names, self.now_ms, self.checked_at)
         match decision:
-            case ForgetNames():
-                raise AssertionError("all names are wanted")
+            case ForgetNames() | CleanUp():
+                raise AssertionError("all names are wanted, and none has a TXT record")
             case SleepUntil(at_ms=at_ms):
                 assert at_ms is not None and at_ms > self.now_ms, "it would turn for ever"
                 self.now_ms = at_ms

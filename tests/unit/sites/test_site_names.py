@@ -310,7 +310,7 @@ async def test_loop_wakes_up_for_the_first_site(monkeypatch: pytest.MonkeyPatch)
     world = World(sites=())
     world.zone = {SHOP: (A2,)}
     running = asyncio.create_task(world.loop.run())
-    await until(lambda: world._state_changed._waiters)  # type: ignore[attr-defined]
+    await until(lambda: world._state_changed._waiters)
     world.submit(job("blog", {"web": container(ingress=(SHOP,), ports={"http": PortSpec(80)})}))
     await until(lambda: world.said() == [LONE])
     running.cancel()
