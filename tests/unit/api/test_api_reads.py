@@ -27,7 +27,7 @@ async def test_status_response_has_the_documented_fields() -> None:
         assert set(found) == {
             "cluster_id", "cluster_name", "node", "leader", "role", "term", "commit_index",
             "applied_index", "voters", "members", "quorum", "warnings",
-            "last_backup_at", "caller",
+            "last_backup_at", "caller", "floating_address",
         }  # fmt: skip
         assert found["node"]["name"] == "n1" and found["node"]["version"]
         assert found["leader"]["name"] == "n1" and found["leader"]["http"] == api.address
