@@ -5,11 +5,16 @@ PySyncObj has no type annotations, so its classes are declared here for the type
 
 from __future__ import annotations
 
+import _socket
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import pysyncobj.monotonic
 from pysyncobj.poller import POLL_EVENT_TYPE
+
+# On every system, PySyncObj replaces this function with one that works only on Windows.
+socket.inet_ntop = _socket.inet_ntop
 
 # A log entry in PySyncObj's format: command, index, term.
 Entry = tuple[bytes, int, int]
