@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
-from cube.sites.adapters.zones.provider import MODULE, ProcessDnsProvider
+from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
 from tests.fakes.dns_provider import FakeDnsProvider
 from tests.support.bind import ZONE, Bind
@@ -224,8 +224,10 @@ async def test_missing_secret_is_reported() -> None:
 
 @pytest.mark.parametrize("end", ["timeout", "cancellation"])
 async def test_call_to_silent_provider_hides_credentials_and_leaves_no_process(end: str) -> None:
-    def children() -> list[psutil.Process]:
-        return [one for one in psutil.Process().children() if MODULE in one.cmdline()]
+    earlier = set(psutil.Process().children())  # other tests may have left zombies
+
+    def children() -> set[psutil.Process]:
+        return set(psutil.Process().children()) - earlier
 
     with socket.create_server(("127.0.0.1", *free_ports(1))) as silent:
         credentials = f"pdns_server=http://127.0.0.1:{silent.getsockname()[1]}\nauth_token={TOKEN}"
