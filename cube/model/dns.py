@@ -141,17 +141,37 @@ def parse_options(value: bytes) -> dict[str, str]:
     return options
 
 
-class DnsName(msgspec.Struct, frozen=True):
-    """What Cube knows about the A, AAAA and CNAME records of a site's name.
+class Wildcard(msgspec.Struct, frozen=True):
+    """The A, AAAA and CNAME records of a wildcard, such as `*.example.com`."""
 
-    `seen` is what the provider last listed. `own` holds the records that Cube may delete: those that
-    it has created or is about to create, and those that an operator has handed over.
+    name: str
+    records: tuple[Record, ...]
+
+
+def hidden_from(wildcard: str, name: str) -> str:
+    """Return the domain that a wildcard stops covering once `name` has a record (RFC 4592 §2.2).
+
+    A record at `a.b.example.com` hides `b.example.com`, and all names below it, from `*.example.com`.
+    """
+    return ".".join(name.split(".")[-len(wildcard.split(".")) :])
+
+
+class DnsName(msgspec.Struct, frozen=True):
+    """The A, AAAA and CNAME records of a site's name, and their ownership.
+
+    `seen` holds the records that the provider last listed. `own` holds those that Cube may delete:
+    those that it has created or is about to create, and those that an operator has handed over.
+
+    If the name has no records, `wildcard` holds the foreign ones that it inherits. Cube adds records
+    only after an operator has copied that value to `overridden`.
     """
 
     own: tuple[Record, ...] = ()
     seen: tuple[Record, ...] = ()
     ttl_s: int = 0
     failure: DnsFailure | None = None
+    wildcard: Wildcard | None = None
+    overridden: Wildcard | None = None
 
     @property
     def kept(self) -> tuple[Record, ...]:
@@ -159,7 +179,14 @@ class DnsName(msgspec.Struct, frozen=True):
         return tuple(record for record in self.seen if record in self.own)
 
     @property
+    def foreign_wildcard(self) -> str:
+        """Return the name of the wildcard that the foreign records belong to, or ""."""
+        return self.wildcard.name if self.wildcard and self.wildcard != self.overridden else ""
+
+    @property
     def foreign(self) -> tuple[Record, ...]:
+        if self.wildcard and self.foreign_wildcard:
+            return self.wildcard.records
         return tuple(record for record in self.seen if record not in self.own)
 
 
@@ -171,6 +198,7 @@ class DnsReport(msgspec.Struct, frozen=True):
     ttl_s: int = 0
     failure: DnsFailure | None = None
     claimed: tuple[Record, ...] = ()
+    wildcard: Wildcard | None = None
 
 
 class RecordDnsNames(msgspec.Struct, frozen=True, tag="dns_names"):
@@ -186,6 +214,6 @@ class RecordDnsNames(msgspec.Struct, frozen=True, tag="dns_names"):
 
 
 class TakeOverRecords(msgspec.Struct, frozen=True, tag="dns_take_over"):
-    """An operator's permission to replace these records, which must be all that are foreign."""
+    """An operator's permission to replace or override these records, which must be all that are foreign."""
 
     names: dict[str, tuple[Record, ...]]

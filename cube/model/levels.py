@@ -159,6 +159,7 @@ SINCE: dict[str, int] = {
     "VolumeData.may_be_empty": 5,
     "VolumeData.missing_since_ms": 5,
     "VolumeSettings.is_read_only": 5,
+    "Wildcard": 5,
     "WrittenVolume": 5,
 }
 GIVE_UP_LEVEL = SINCE["TaskReport.stopped_for_ms"]  # from then on, nodes may report `lost`

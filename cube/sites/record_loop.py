@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
-from cube.model.dns import DnsName, DnsReport, DnsSettings, RecordDnsNames
+from cube.model.dns import DnsReport, DnsSettings, RecordDnsNames
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected
 from cube.ports.clock import Clock
@@ -69,7 +69,7 @@ class RecordLoop:
         if changes:
             changed = await self._dns.change(settings, changes)
             known = self._states.state.dns_names
-            after = (report_of(n, known.get(n, DnsName()), one) for n, one in changed.items())
+            after = (report_of(name, known, one) for name, one in changed.items())
             await self._commit(term, settings, [r for r in after if is_news(r, known.get(r.name))])
             listings |= changed
         planner.finish(self._states.state, listings, self._clock.monotonic_ms())

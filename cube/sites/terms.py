@@ -12,9 +12,9 @@ Term = Callable[[], int | None]
 
 
 async def lead(term: Term, work: Callable[[int], Coroutine[None, None, None]], name: str) -> None:
-    """Run `work` until it or the term ends. If this node is not the leader, pause instead.
+    """Run `work` until it returns or this node loses the leadership, which cancels it.
 
-    The work is cancelled when the term ends, so that two leaders never do it at once.
+    If this node is not the leader, sleep for TICK_S and return, so that callers can loop.
     """
     current_term = term()
     if current_term is None:

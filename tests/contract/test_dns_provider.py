@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import subprocess
 import sys
@@ -14,14 +15,18 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
+from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType, Wildcard
 from cube.sites.adapters.zones.provider import ProcessDnsProvider
 from cube.sites.core.dns_interface import Change, DnsProvider, Listing
+from cube.sites.core.records import RecordPlanner
+from cube.sites.record_loop import RecordLoop
+from tests.fakes.dns_cluster import DnsCluster
 from tests.fakes.dns_provider import FakeDnsProvider
 from tests.support.bind import ZONE, Bind
 from tests.support.ports import free_ports
 from tests.support.powerdns import TOKEN, PowerDns
 from tests.support.programs import require
+from tests.support.virtual_time import VirtualClock
 
 SHOP, WWW, WILD = f"shop.{ZONE}", f"www.{ZONE}", f"*.{ZONE}"
 A1, A2, A3 = (Record(RecordType.A, f"192.0.2.{number}") for number in (1, 2, 3))
@@ -101,9 +106,25 @@ async def test_challenges_of_one_name_are_added_and_removed_separately(rig: Rig)
     assert await rig.change(Change(name, remove=(one,))) == [Listing((two,))]
 
 
-async def test_name_under_a_wildcard_has_no_records_of_its_own(rig: Rig) -> None:
-    await rig.change(Change(WILD, (A1,)))
-    assert await rig.read(WILD, SHOP) == [Listing((A1,), 30), Listing()]
+@pytest.mark.parametrize("record", [A1, AAAA, ALIAS], ids=str)
+async def test_name_without_records_lists_the_wildcard_that_covers_it(
+    rig: Rig, record: Record
+) -> None:
+    await rig.change(Change(WILD, (record,)))
+    covered = Listing(wildcard=Wildcard(WILD, (record,)))
+    found = await rig.read(WILD, ZONE, SHOP, f"a.{SHOP}", f"*.{SHOP}")
+    assert found == [Listing((record,), 30), Listing(), covered, covered, covered]
+    assert await rig.change(Change(SHOP, (A2,))) == [Listing((A2,), 30)]
+    assert await rig.read(f"a.{SHOP}", WWW) == [Listing(), covered]
+    assert await rig.change(Change(SHOP, remove=(A2,))) == [covered]
+
+
+async def test_closest_wildcard_counts_and_a_challenge_does_not_conceal_it(rig: Rig) -> None:
+    text, inner = Record(RecordType.TXT, "a"), f"*.{WWW}"
+    added = {WILD: A1, inner: A2, f"_acme-challenge.{SHOP}": text, f"mail.{ZONE}": text}
+    await rig.change(*(Change(name, (record,)) for name, record in added.items()))
+    found = [one.wildcard for one in await rig.read(f"a.{WWW}", SHOP, f"mail.{ZONE}")]
+    assert found == [Wildcard(inner, (A2,)), Wildcard(WILD, (A1,)), None]
 
 
 async def test_alias_is_listed_without_its_target_and_can_be_replaced(rig: Rig) -> None:
@@ -133,6 +154,7 @@ async def test_unknown_zone_is_reported(rig: Rig) -> None:
 @pytest.mark.parametrize("rig", ["bind", "powerdns"], indirect=True)
 async def test_delegated_name_is_reported_and_not_written(rig: Rig) -> None:
     rig.add_by_hand(f"team.{ZONE}", "NS", "ns.example.org.")
+    rig.add_by_hand(WILD, "A", A1.value)
     failures = [one.failure for one in await rig.read(f"shop.team.{ZONE}", SHOP)]
     assert failures == [DnsFailure(DnsError.DELEGATED), None]
 
@@ -160,6 +182,26 @@ async def test_adding_existing_records_again_gives_them_the_new_ttl(bind: Bind) 
     bind.add(SHOP, "A", A1.value, 3600)
     await using(bind.credentials).change(DYNAMIC, [Change(SHOP, (A1,))])
     assert (bind.lookup(SHOP), bind.ttl_s(SHOP)) == ([A1.value], 30)
+
+
+async def test_site_under_a_users_wildcard_gets_records_only_after_a_take_over(bind: Bind) -> None:
+    world, cdn = DnsCluster([A1.value]), A3.value
+    loop = RecordLoop(world, world._propose, using(bind.credentials), VirtualClock())
+    bind.add(WILD, "A", cdn)
+    await loop._step(world.term, RecordPlanner(0))
+    assert bind.lookup(SHOP) == [cdn]
+    world.take_over()
+    await loop._step(world.term, RecordPlanner(0))
+    assert (bind.lookup(SHOP), bind.lookup(WWW)) == ([A1.value], [cdn])
+
+
+async def test_name_in_a_subzone_on_the_same_server_is_reported(tmp_path: Path) -> None:
+    require("named")
+    child = "www CNAME ns.example.test.\nshop A 192.0.2.1"
+    with contextlib.closing(Bind(tmp_path, records="team NS ns", subzone=("team", child))) as bind:
+        rig = Rig(using(bind.credentials), DYNAMIC, bind.add)
+        found = await rig.read(*(f"{label}.team.{ZONE}" for label in ("www", "shop", "new")))
+    assert found == [Listing(failure=DnsFailure(DnsError.DELEGATED))] * 3
 
 
 async def test_change_that_bind_silently_ignores_is_reported(bind: Bind) -> None:
@@ -259,6 +301,21 @@ print(tldextract.extract("shop.example.co.uk").suffix)
     home = {"HOME": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", script], env=home, capture_output=True, check=True)
     assert (done.stdout, list(tmp_path.iterdir())) == (b"co.uk\n", [])
+
+
+@pytest.mark.parametrize("provider", ["namecheap", "namesilo", "plesk", "zonomi"])
+def test_provider_that_speaks_xml_is_refused_without_a_parser(provider: str) -> None:
+    script = f"""
+import sys
+sys.modules["pyexpat"] = None
+from cube.sites.adapters.zones.hosted import DnsSettings, HostedZone, ZoneError
+try:
+    HostedZone(DnsSettings("{provider}", "{ZONE}"), {{"unknown": "option"}})
+except ZoneError as error:
+    print(error.failure.error, error.failure.detail)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert done.stdout == b"no_library pyexpat\n"
 
 
 def test_agent_imports_no_dns_library() -> None:

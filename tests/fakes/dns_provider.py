@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType
+from cube.sites.adapters.zones.zone import covering_wildcard
 from cube.sites.core.dns_interface import Change, Listing
 
 
@@ -48,6 +49,12 @@ class FakeDnsProvider:
             return Listing(failure=DnsFailure(DnsError.NO_ZONE))
         if self.failure is not None:
             return Listing(failure=self.failure)
-        records = tuple(sorted(self.records.get(name, ())))
+        if self.records.get(name):
+            return self._own(name)
+        owners = {owner for owner, records in self.records.items() if records}
+        return Listing(wildcard=covering_wildcard(name, self.zone, owners.__contains__, self._own))
+
+    def _own(self, name: str) -> Listing:
+        records = tuple(sorted(self.records[name]))
         has_ttl = any(record.type is not RecordType.TXT for record in records)
         return Listing(records, self.ttls_s.get(name, 300) if has_ttl else 0)

@@ -29,7 +29,8 @@ class Bind:
     """A BIND server that is authoritative for `zone`, and listens on `host` until `close()`.
 
     `where` enters the network namespace in which it runs, as `Hosts.outside` does. `records` are
-    lines of a zone file. Mark tests that use it with `needs("named")`.
+    lines of a zone file. `subzone` is the label and the records of a second zone below the first.
+    Mark tests that use it with `needs("named")`.
     """
 
     def __init__(
@@ -40,15 +41,19 @@ class Bind:
         *,
         zone: str = ZONE,
         records: str = "",
+        subzone: tuple[str, str] | None = None,
         where: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
     ) -> None:
         self.host, self.port, self.zone = host, port or free_ports(1)[0], zone
         self.secret = base64.b64encode(secrets.token_bytes(32)).decode()
         self._directory, self._where = directory / "bind", where
         self._directory.mkdir()
-        (self._directory / "zone").write_text(
-            f"$TTL 300\n@ SOA ns root 1 60 60 600 1\n@ NS ns\nns A {host}\n{records}\n"
-        )
+        head = f"$TTL 300\n@ SOA ns root 1 60 60 600 1\n@ NS ns\nns A {host}\n"
+        (self._directory / "zone").write_text(f"{head}{records}\n")
+        second = ""
+        if subzone is not None:
+            (self._directory / "subzone").write_text(f"{head}{subzone[1]}\n")
+            second = f'zone {subzone[0]}.{zone} {{ type primary; file "subzone"; }};'
         (self._directory / "named.conf").write_text(f"""
             key cube {{ algorithm hmac-sha256; secret "{self.secret}"; }};
             key reader {{ algorithm hmac-sha256; secret "{self.secret}"; }};
@@ -59,6 +64,7 @@ class Bind:
                 recursion no; notify no; dnssec-validation no;
             }};
             zone {zone} {{ type primary; file "zone"; allow-update {{ key cube; }}; }};
+            {second}
         """)
         self.start()
 

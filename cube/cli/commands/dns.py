@@ -12,6 +12,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, NOT_FOUND, TIMED_OUT, CommandError, clean
 from cube.cli.output import listing, note, print_json_result, table
 from cube.client.client import Client
+from cube.model.dns import hidden_from
 from cube.model.units import format_duration, plural
 from cube.model.views.dns import DnsNameView, DnsStatus
 
@@ -43,7 +44,7 @@ def _row(one: DnsNameView) -> list[str]:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @yes_option
 def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
-    """Let Cube replace the A, AAAA and CNAME records that a site's name already has."""
+    """Let Cube replace the A, AAAA and CNAME records that a site's name has or inherits."""
     client = settings.client
     known = {one.name: one for one in client.dns_names()}
     chosen = []
@@ -57,13 +58,24 @@ def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None
         else:
             raise CommandError(CONFLICT, f"cannot take over {name}", one.message, "cube dns ls")
     if chosen:
-        lines = [f"{one.name} has {', '.join(map(str, one.foreign))}" for one in chosen]
-        lines.append("Cube replaces these records with the addresses of the nodes that serve sites")
+        lines = [line for one in chosen for line in _describe_foreign(one)]
+        lines.append("Cube gives each name the addresses of the nodes that serve sites instead")
         lines.append("it deletes a name's records when its site is removed")
         action = f"take over the records of {plural(len(chosen), 'name')}{settings.at_cluster}"
         announce_and_confirm(action, lines, yes=yes)
     print_json_result(settings, client.take_over_records(chosen))
     note("next: cube dns ls")
+
+
+def _describe_foreign(one: DnsNameView) -> list[str]:
+    records = ", ".join(map(str, one.foreign))
+    if not one.wildcard:
+        return [f"{one.name} has {records}, which Cube will delete"]
+    hidden = hidden_from(one.wildcard, one.name)
+    return [
+        f"{one.name} gets {records} from the wildcard record {one.wildcard}",
+        f"that record stays, but will no longer cover {hidden} or any name below it",
+    ]
 
 
 def wait_for_visitors(client: Client, node_id: str, timeout_s: float | None) -> None:

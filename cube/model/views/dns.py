@@ -22,6 +22,7 @@ class DnsNameView(msgspec.Struct, frozen=True):
     """A site's name and its A, AAAA and CNAME records, as the leader last read them.
 
     Cube keeps those in `records`, and never changes those in `foreign`. `ttl` is in seconds.
+    If the foreign records are inherited from a wildcard, `wildcard` is its name.
     """
 
     name: str
@@ -30,6 +31,7 @@ class DnsNameView(msgspec.Struct, frozen=True):
     records: tuple[Record, ...]
     foreign: tuple[Record, ...]
     ttl: int
+    wildcard: str = ""
 
 
 class RecordsTakenOver(msgspec.Struct, frozen=True):

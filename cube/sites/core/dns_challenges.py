@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.dns import DnsSettings, RecordType
+from cube.model.dns import DnsSettings, RecordType, hidden_from
 from cube.model.network.certificates import SiteCertificate
 from cube.model.storage.stored_values import CERT
 from cube.sites.core.acme_interface import NameCheckResult, challenge_name
@@ -34,4 +34,10 @@ def listing_problem(name: str, listing: Listing) -> str:
     """Return the reason why the challenge for `name` cannot be published, or ""."""
     is_alias = any(record.type is RecordType.CNAME for record in listing.records)
     why = listing.failure or ("it is a CNAME, which Cube does not follow" if is_alias else "")
-    return f"cannot create the TXT record {challenge_name(name)}: {why}" if why else ""
+    place, wildcard = challenge_name(name), listing.wildcard
+    if wildcard is not None and (hidden := hidden_from(wildcard.name, place)) != place:
+        why = (
+            f"the wildcard record {wildcard.name} would stop covering {hidden}, "
+            f"so {name} needs records of its own first (see cube dns ls)"
+        )
+    return f"cannot create the TXT record {place}: {why}" if why else ""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.dns import DnsFailure, DnsSettings, Record
+from cube.model.dns import DnsFailure, DnsSettings, Record, Wildcard
 
 CALL_TIMEOUT_S = 25.0  # shorter than a client's timeout
 
@@ -29,12 +29,14 @@ class Listing(msgspec.Struct, frozen=True):
     """The sorted records of one name, without those that it only inherits from a wildcard.
 
     `ttl_s` is their highest TTL, not counting TXT records. If `failure` is set, the records are
-    unknown, and a change may have been made in part.
+    unknown, and a change may have been made in part. `wildcard` is set only if the name has no
+    records of any type, and a wildcard covers it.
     """
 
     records: tuple[Record, ...] = ()
     ttl_s: int = 0
     failure: DnsFailure | None = None
+    wildcard: Wildcard | None = None
 
 
 class DnsProvider(Protocol):

@@ -26,7 +26,8 @@ def name_views(state: ClusterState) -> list[DnsNameView]:
     for name in sorted(sites.union(filter(settings.covers, state.dns_names))):
         known = state.dns_names.get(name, DnsName()) if settings.covers(name) else DnsName()
         status, message = _status(state, name, known, is_site=name in sites)
-        views.append(DnsNameView(name, status, message, known.kept, known.foreign, known.ttl_s))
+        foreign, wildcard = known.foreign, known.foreign_wildcard
+        views.append(DnsNameView(name, status, message, known.kept, foreign, known.ttl_s, wildcard))
     return views
 
 
@@ -44,11 +45,16 @@ def _status(
         after = format_duration(FORGET_MS)
         return DnsStatus.REMOVED, f"its site is gone, so its records are deleted within {after}"
     if known.foreign:
-        return DnsStatus.FOREIGN, f"Cube did not create {', '.join(map(str, known.foreign))}"
+        records = ", ".join(map(str, known.foreign))
+        return DnsStatus.FOREIGN, f"Cube did not create {records}{_source(known)}"
     if not known.kept:
         why = "no node serves sites yet" if name in state.dns_names else "it has not been read yet"
         return DnsStatus.WAITING, why
     return DnsStatus.KEPT, ""
+
+
+def _source(known: DnsName) -> str:
+    return f" (wildcard record {known.foreign_wildcard})" if known.foreign_wildcard else ""
 
 
 def _outside(zone: str) -> str:
@@ -81,7 +87,8 @@ def record_findings(state: ClusterState) -> Iterator[Finding]:
         # Records that lead elsewhere may be meant to, for example to a CDN.
         records = {record for name in foreign for record in names[name].foreign}
         is_elsewhere = records.isdisjoint(node_records(state.nodes).values())
-        shown, detail = shlex.join(foreign[:NAMED_MAX]), listed(foreign, NAMED_MAX)
+        shown = shlex.join(foreign[:NAMED_MAX])
+        detail = listed([f"{name}{_source(names[name])}" for name in foreign], NAMED_MAX)
         yield Finding(
             FindingCode.DNS_FOREIGN,
             settings.zone,

@@ -3,7 +3,7 @@
 These rules always hold:
 
 - Only records that the state lists as Cube's own are removed. Nothing is added to a name that has
-  only foreign records, or a foreign CNAME.
+  only foreign records, or a foreign CNAME. Records inherited from a foreign wildcard count too.
 - A record is removed only if the name keeps one that leads to a node that serves, or if the site
   has been gone for FORGET_MS.
 - A name that has A records keeps one, as long as a node has that address; likewise for AAAA.
@@ -28,6 +28,7 @@ from cube.model.dns import (
     DnsReport,
     Record,
     RecordType,
+    Wildcard,
 )
 from cube.model.entry_nodes import Obstacle, obstacles
 from cube.model.ids import NodeId
@@ -91,17 +92,26 @@ def change_for(name: str, known: DnsName, addresses: Addresses | None) -> Change
     return Change(name, tuple(sorted(records)), tuple(sorted(kept - records)), ttl_s)
 
 
-def report_of(name: str, known: DnsName, listing: Listing) -> DnsReport:
+def report_of(name: str, names: Mapping[str, DnsName], listing: Listing) -> DnsReport:
     """Return the report of a listing. After a failure, it repeats the records that were known."""
+    known = names.get(name, DnsName())
     if listing.failure is not None:
-        return DnsReport(name, known.seen, known.ttl_s, listing.failure)
+        return replace(_last_report(name, known), failure=listing.failure)
+    if (wildcard := listing.wildcard) is not None:
+        own = names.get(wildcard.name, DnsName()).own
+        foreign = tuple(record for record in wildcard.records if record not in own)[:FOREIGN_MAX]
+        return DnsReport(name, wildcard=Wildcard(wildcard.name, foreign) if foreign else None)
     records = [record for record in listing.records if record.type is not RecordType.TXT]
     surplus = set([record for record in records if record not in known.own][FOREIGN_MAX:])
     return DnsReport(name, tuple(r for r in records if r not in surplus), listing.ttl_s)
 
 
 def is_news(report: DnsReport, known: DnsName | None) -> bool:
-    return known is None or report != DnsReport(report.name, known.seen, known.ttl_s, known.failure)
+    return known is None or report != _last_report(report.name, known)
+
+
+def _last_report(name: str, known: DnsName) -> DnsReport:
+    return DnsReport(name, known.seen, known.ttl_s, known.failure, wildcard=known.wildcard)
 
 
 class _Standing(NamedTuple):
@@ -214,8 +224,8 @@ class RecordPlanner:
         reports, changes = [], []
         for name, listing in listings.items():
             known = state.dns_names.get(name, DnsName())
-            report = report_of(name, known, listing)
-            now = replace(known, seen=report.seen, ttl_s=report.ttl_s)
+            report = report_of(name, state.dns_names, listing)
+            now = replace(known, seen=report.seen, ttl_s=report.ttl_s, wildcard=report.wildcard)
             is_planned = not listing.failure and (name in self._sites or name in state.dns_names)
             if is_planned and (change := self._change(name, now) or _new_ttl(state, name, now)):
                 changes.append(change)

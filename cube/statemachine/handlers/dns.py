@@ -35,7 +35,10 @@ def _take_over(draft: Draft, body: TakeOverRecords) -> Outcome:
             return Rejected(RejectReason.NOT_FOUND, f"{name} is not a site's name in the DNS zone")
         if set(records) != set(known.foreign):
             return Rejected(RejectReason.CONFLICT, f"the records of {name} have changed")
-        if records:
+        if known.foreign_wildcard:
+            names[name] = replace(known, overridden=known.wildcard)
+            announce(draft, "dns_taken_over", name, f"from the wildcard {known.foreign_wildcard}")
+        elif records:
             names[name] = replace(known, own=tuple(sorted({*known.own, *records})))
             announce(draft, "dns_taken_over", name, ", ".join(map(str, known.foreign)))
     draft.dns_names = names
@@ -54,7 +57,16 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
         before = names.get(report.name, DnsName())
         # A call that timed out may still add a node's address, so those claims outlast a listing.
         own = set(before.own).intersection([*report.seen, *of_nodes.values()]).union(report.claimed)
-        after = DnsName(tuple(sorted(own)), report.seen, report.ttl_s, report.failure)
+        # A take-over is used up once the name has records, so deleting them gives the name back.
+        overridden = before.overridden if before.overridden == report.wildcard else None
+        after = DnsName(
+            own=tuple(sorted(own)),
+            seen=report.seen,
+            ttl_s=report.ttl_s,
+            failure=report.failure,
+            wildcard=report.wildcard,
+            overridden=overridden,
+        )
         names[report.name] = after
         _announce(draft, report.name, before, after)
         added |= set(after.kept).difference(before.kept)

@@ -15,6 +15,7 @@ from cube.model.dns import (
     DnsReport,
     DnsSettings,
     RecordDnsNames,
+    Wildcard,
     address_record,
     parse_options,
 )
@@ -143,6 +144,29 @@ async def test_foreign_records_are_shown_and_taken_over_after_confirmation() -> 
         for _ in range(2):
             assert (await cube(api, f"dns take-over --yes {SHOP.upper()}")).code == OK
         assert api.world.state.dns_names[SHOP].kept == (address_record("203.0.113.7"),)
+
+
+async def test_take_over_says_which_names_a_wildcard_record_will_stop_covering() -> None:
+    async with served() as api:
+        world, name = api.world, f"*.{SHOP}"
+        set_dns(world, provider="rfc2136", zone=ZONE)
+        submit_site(world, name)
+        report = DnsReport(name, wildcard=Wildcard(f"*.{ZONE}", (address_record("203.0.113.7"),)))
+        world.do(RecordDnsNames(world.term, world.state.settings.ingress.dns, (report,)))
+        assert f"A 203.0.113.7 (wildcard record *.{ZONE})" in (await cube(api, "dns ls")).out
+        done = await cube(api, f"dns take-over {name}")
+        assert done.code == USAGE and f"no longer cover {SHOP} or any name below it" in done.err
+        assert (await cube(api, f"dns take-over --yes {name}")).code == OK
+        assert not world.state.dns_names[name].foreign and not world.state.dns_names[name].own
+
+
+async def test_provider_without_its_library_is_refused_with_a_way_out() -> None:
+    async with served() as api:
+        assert isinstance(api.shared.dns, FakeDnsProvider)
+        api.shared.dns.failure = DnsFailure(DnsError.NO_LIBRARY, "boto3")
+        done = await cube(api, f"cluster settings dns_provider=route53 dns_zone={ZONE}")
+        assert "(boto3)" in done.err and "dns-lexicon[full]" in done.err
+        assert done.code != OK and api.world.state.settings.ingress.dns == DnsSettings()
 
 
 async def test_drain_command_waits_for_dns_and_warns_of_an_address_that_stays() -> None:

@@ -189,6 +189,20 @@ async def test_wildcard_whose_record_cannot_be_created_is_not_ordered(
     assert not cluster.authority.orders and not cluster.dns.changes
 
 
+@pytest.mark.parametrize(
+    ("name", "is_ordered"), [(SHOP, False), (f"*.{SHOP}", False), (ALL, True), (ZONE, True)]
+)
+async def test_challenge_is_not_created_where_it_would_hide_a_wildcard_record(
+    name: str, is_ordered: bool
+) -> None:
+    cluster = ZonedCluster(name)
+    cluster.leads_here = False
+    cluster.dns.records = {ALL: {Record(RecordType.CNAME, "cdn.example.org")}}
+    await cluster.settle()
+    assert bool(cluster.dns.changes) == is_ordered
+    assert (f"wildcard record {ALL}" in cluster.status(name)) != is_ordered
+
+
 async def test_order_that_the_provider_refused_is_retried_with_new_credentials() -> None:
     cluster = ZonedCluster(ALL)
     cluster.dns.after_change = lambda: setattr(cluster.dns, "failure", DnsFailure(DnsError.DENIED))

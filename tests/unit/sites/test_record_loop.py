@@ -235,6 +235,51 @@ async def test_existing_records_stay_until_an_operator_hands_them_over(
     assert world.dns.ttls_s[SHOP] == TTL_S
 
 
+@pytest.mark.parametrize("inherited", [OTHER, A1])
+@pytest.mark.parametrize("way_back", ["by hand", "site removed"])
+@virtual
+async def test_name_under_a_foreign_wildcard_needs_a_take_over_each_time(
+    inherited: str, way_back: str
+) -> None:
+    world, wildcard = DnsCluster(), f"*.{ZONE}"
+    world.add_by_hand(inherited, name=wildcard)
+    await world.run_for(100)
+    assert not world.dns.changes
+    assert f"{SHOP} (wildcard record {wildcard})" in problems(world)[0]
+    world.take_over()
+    world.elect()
+    await world.run_for(3)
+    assert (world.addresses(), problems(world)) == (ALL, [])
+    if way_back == "by hand":
+        del world.dns.records[SHOP]
+    else:
+        world.do(c.DeleteJob("shop"))
+        await world.run_for(310)
+        assert not world.state.dns_names
+        submit_site(world, SHOP)
+    await world.run_for(700)
+    assert (world.addresses(), world.addresses(wildcard)) == ([], [inherited])
+
+
+@virtual
+async def test_take_over_does_not_cover_a_wildcard_that_has_changed_since() -> None:
+    world = DnsCluster()
+    world.add_by_hand(OTHER, name=f"*.{ZONE}")
+    await world.run_for(3)
+    world.add_by_hand(V6, name=f"*.{ZONE}")
+    world.take_over()
+    await world.run_for(100)
+    assert not world.dns.changes
+
+
+@virtual
+async def test_name_under_a_wildcard_that_cube_keeps_gets_records_without_asking() -> None:
+    world = await started(ALL, [f"*.{ZONE}"])
+    submit_site(world, f"*.{ZONE}", SHOP)
+    await world.run_for(3)
+    assert (world.addresses(), problems(world)) == (ALL, [])
+
+
 @virtual
 async def test_take_over_covers_only_the_records_that_the_operator_saw() -> None:
     world = DnsCluster()

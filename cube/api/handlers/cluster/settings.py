@@ -26,6 +26,7 @@ from cube.model.dns import (
     TTL_S_MAX,
     TTL_S_MIN,
     ZONE,
+    DnsError,
     DnsSettings,
 )
 from cube.model.errors import VolumeFailed
@@ -193,6 +194,11 @@ async def _check_zone(call: Call, dns: DnsSettings) -> None:
         raise invalid("dns_zone", "must be set together with dns_provider, as in example.com")
     if failure := (await call.api.dns_provider().read(dns, [dns.zone]))[dns.zone].failure:
         hint = f"check dns_provider and dns_zone, or run cube secret set {DNS_SECRET} FILE"
+        if failure.error is DnsError.NO_LIBRARY:
+            hint = (
+                "choose another dns_provider, or run every agent from a Python environment with "
+                "Cube and dns-lexicon[full]; the single executable cannot add libraries"
+            )
         raise Problem("refused", f"cannot use the zone {dns.zone}: {failure}", hint=hint)
 
 

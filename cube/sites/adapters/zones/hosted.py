@@ -25,7 +25,7 @@ from lexicon.exceptions import AuthenticationError
 from lexicon.interfaces import Provider
 
 from cube.model.dns import RFC2136, DnsError, DnsSettings, Record, RecordType
-from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
+from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError, covering_wildcard
 from cube.sites.core.dns_interface import Change, Listing
 
 # `auto` runs programs to guess a provider, `ddns` hides errors, and `localzone` edits a file.
@@ -37,6 +37,8 @@ _LIBRARIES = {
     "qcloud": "tencentcloud",
     "route53": "boto3",
     "softlayer": "SoftLayer",
+    # The single executable has no XML parser.
+    **dict.fromkeys(("namecheap", "namesilo", "plesk", "zonomi"), "pyexpat"),
 }
 _HTTP_ERRORS = {401: DnsError.DENIED, 403: DnsError.DENIED, 404: DnsError.NO_ZONE}
 
@@ -79,6 +81,13 @@ class HostedZone:
             self._provider.authenticate()
 
     def read(self, name: str) -> Listing:
+        if (listing := self._listing(name)).records:
+            return listing
+        owners = {self._full_name(row["name"]) for row in self._rows or ()}
+        wildcard = covering_wildcard(name, self._zone, owners.__contains__, self._listing)
+        return Listing(wildcard=wildcard)
+
+    def _listing(self, name: str) -> Listing:
         rows = self._rows_of(name)
         ttls = (row.get("ttl") for record, row in rows.items() if record.type is not RecordType.TXT)
         ttl_s = max((int(ttl) for ttl in map(str, ttls) if ttl.isdecimal()), default=0)

@@ -5,6 +5,7 @@ dns-lexicon's own module for this is not used, because it reports success for a 
 
 from __future__ import annotations
 
+import functools
 import socket
 from urllib.parse import urlsplit
 
@@ -22,7 +23,7 @@ import dns.update
 from dns.rdtypes.ANY.TXT import TXT
 
 from cube.model.dns import DnsError, Record, RecordType
-from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError
+from cube.sites.adapters.zones.zone import REQUEST_TIMEOUT_S, ZoneError, covering_wildcard
 from cube.sites.core.dns_interface import Change, Listing
 
 PORT = 53
@@ -55,22 +56,36 @@ class DynamicZone:
         self._send(dns.update.UpdateMessage(zone))  # changes nothing, but needs the permission
 
     def read(self, name: str) -> Listing:
+        answer, exists = self._query(name), functools.cache(self._exists)
+        if exists(name):
+            return answer
+        wildcard = covering_wildcard(name, self._zone, exists, self._query)
+        if wildcard is None and any(one.type is not RecordType.TXT for one in answer.records):
+            raise ZoneError(DnsError.DELEGATED)  # the answer came from another zone on this server
+        return Listing(wildcard=wildcard)
+
+    def _query(self, name: str) -> Listing:
         records, ttl_s = [], 0
-        for kind in RecordType:
+        for kind in (RecordType.CNAME, RecordType.A, RecordType.AAAA, RecordType.TXT):
             reply = self._send(dns.message.make_query(name, kind.value, flags=0))
-            if not reply.flags & dns.flags.AA:
+            # An empty answer names its zone, which may be a subzone on the same server.
+            zones = {one.name for one in reply.authority if one.rdtype is dns.rdatatype.SOA}
+            is_elsewhere = not reply.answer and zones - {dns.name.from_text(self._zone)}
+            if is_elsewhere or not reply.flags & dns.flags.AA:
                 raise ZoneError(DnsError.DELEGATED)
             for found in reply.answer:
                 if found.name == reply.question[0].name and found.rdtype.name == kind:
                     records += [Record(kind, _value(data)) for data in found]
                     ttl_s = max(ttl_s, 0 if kind is RecordType.TXT else found.ttl)
-        if not records:
-            return Listing()
+            if records and kind is RecordType.CNAME:
+                break  # other queries would follow it, and fail if it leads in a circle
+        return Listing(tuple(sorted(records)), ttl_s)
+
+    def _exists(self, name: str) -> bool:
         # Unlike a query, a prerequisite never matches a wildcard (RFC 2136 §1.1.3).
         probe = dns.update.UpdateMessage(self._zone)
         probe.present(dns.name.from_text(name))
-        is_inherited = self._send(probe).rcode() == dns.rcode.NXDOMAIN
-        return Listing() if is_inherited else Listing(tuple(sorted(records)), ttl_s)
+        return self._send(probe).rcode() != dns.rcode.NXDOMAIN
 
     def change(self, change: Change) -> None:
         # The update is atomic. Deletions come first, because nothing can be added next to a CNAME.
