@@ -131,8 +131,14 @@ async def test_login_admits_its_users_and_tells_the_task_who_they_are(
     for name in ("ann", "bob"):
         forged = authorization(name) | {"X-User": "root", "Connection": "X-User"}
         assert (await ask(caddy, "/", forged)).text == f"{tasks[0]} {name}"
+        assert (await ask(caddy, "/?a", forged, body="form")).text == f"{tasks[0]} {name} form"
     for headers in ({}, authorization("ann", "bob-password"), {"Authorization": "Basic ?"}):
         assert (await ask(caddy, "/", headers)).status == 401
+    async with (
+        aiohttp.ClientSession(headers={"Host": "shop.org"}) as client,
+        client.get(f"https://127.0.0.1:{caddy.ports[1]}", **TO_SHOP) as refusal,
+    ):
+        assert refusal.headers["WWW-Authenticate"].startswith("Basic ")
 
 
 @pytest.mark.promise("P1")

@@ -183,9 +183,22 @@ async def test_refused_visitors_count_for_the_site_and_only_a_verified_name_is_l
     assert [(one.status, one.client, one.user) for one in await proxy.logged("shop", 3)] == [
         (403, "198.51.100.1", ""),
         (401, "192.0.2.7", ""),
-        (200, "127.0.0.1", "ann"),
+        (200, "192.0.2.7", "ann"),
     ]
     assert SECRET.encode() not in proxy.traffic.spool.read_bytes() + proxy.caddy.output.read_bytes()
+
+
+async def test_websocket_behind_a_login_is_logged_with_its_user(proxy: Proxy) -> None:
+    site = replace(proxy.sites[1], middlewares=(LOGIN,))
+    assert await proxy.caddy.proxy.load(proxy.caddy.document(site, users=USERS)) == ""
+    headers = {"Host": "shop.org", "Cube-User": "root"} | authorization("ann")
+    async with (
+        aiohttp.ClientSession(headers=headers) as client,
+        client.ws_connect(f"{proxy.url}/chat", **TO_SHOP),
+    ):
+        pass
+    [stream] = await proxy.logged("shop", 1)
+    assert (stream.path, stream.status, stream.user) == ("/chat", 101, "ann")
 
 
 async def test_each_request_counts_once_across_rotations_and_restarts(proxy: Proxy) -> None:

@@ -6,14 +6,13 @@ client gains nothing by sending that header itself, because it only narrows what
 
 from __future__ import annotations
 
-import ipaddress
-
 from aiohttp import web
 
 from cube.api.errors import Problem
 from cube.model.cluster import ClusterState
 from cube.model.entry_nodes import proxy_addresses
 from cube.model.ids import NodeId
+from cube.model.network.forwarded import forwarded_client
 from cube.model.network.ingress import DASHBOARD_HEADER
 
 
@@ -30,13 +29,5 @@ def client_address(request: web.BaseRequest, state: ClusterState, here: NodeId) 
     address = request.remote or ""
     if DASHBOARD_HEADER not in request.headers or address not in proxy_addresses(state, here):
         return address
-    trusted = list(map(ipaddress.ip_network, state.settings.ingress.trusted_proxies))
-    for text in reversed(request.headers.get("X-Forwarded-For", "").split(",")):
-        try:
-            sender = ipaddress.ip_address(text.strip().partition("%")[0])
-        except ValueError:
-            break
-        address = str(sender)
-        if not any(sender in network for network in trusted):
-            break
-    return address
+    forwarded_for = request.headers.get("X-Forwarded-For", "")
+    return forwarded_client(forwarded_for, state.settings.ingress.trusted_proxies) or address

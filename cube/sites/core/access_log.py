@@ -6,15 +6,15 @@ it removes them all, also from the errors that it prints.
 
 from __future__ import annotations
 
-import functools
-import ipaddress
 from collections.abc import Iterator
 
 import msgspec
 
 from cube.model.ids import JobId
+from cube.model.network.forwarded import forwarded_client
 from cube.model.network.ingress import ADMIN_DIRECTORY, HEALTH_PATH
 from cube.model.network.site_traffic import SiteRequest
+from cube.sites.core.access_config import USER_NAME
 from cube.sites.core.site_claims import SiteClaims
 
 SPOOL_NAME = "requests"  # the proxy appends `.log`, or a time and `.log` after a rotation
@@ -66,13 +66,13 @@ LOGGING: dict[str, object] = {
         },
     }
 }
-# Caddy 2.6 can neither keep only some headers nor add a field. These therefore take the place of the
-# user's name, unless a login sets that. No header or name can contain a newline.
-_HEADERS = "".join(
+# Caddy 2.6 can neither keep only some headers nor add a field. These therefore share the field for
+# the user's name. No header or name can contain a newline.
+_VISITOR = USER_NAME + "".join(
     f"\n{{http.request.header.{name}}}" for name in ("X-Forwarded-For", "User-Agent", "Upgrade")
 )
 VISITOR_ROUTE: dict[str, object] = {
-    "handle": [{"handler": "map", "destinations": ["{http.auth.user.id}"], "defaults": [_HEADERS]}]
+    "handle": [{"handler": "map", "destinations": ["{http.auth.user.id}"], "defaults": [_VISITOR]}]
 }
 
 
@@ -118,7 +118,7 @@ def parse_requests(
             continue
         client = asked.remote_ip
         if forwarded_for and trusted_proxies:
-            client = _client(client, forwarded_for, trusted_proxies)
+            client = forwarded_client(f"{forwarded_for},{client}", trusted_proxies)
         request = SiteRequest(
             int(line.ts * 1000),
             claim.host + claim.path,
@@ -142,26 +142,3 @@ def _fields(user_id: str) -> list[str]:
     if len(parts) == 2:  # only the end of X-Forwarded-For could be trusted
         parts.pop()
     return [*parts, "", "", ""][:4]
-
-
-def _client(peer: str, forwarded_for: str, trusted_proxies: tuple[str, ...]) -> str:
-    """Return the nearest address in the chain of proxies that is not itself a trusted proxy."""
-    for before in map(str.strip, reversed(forwarded_for.split(","))):
-        if not (before and _is_trusted(peer, trusted_proxies)):
-            break
-        peer = before
-    return peer
-
-
-@functools.lru_cache(maxsize=1_024)
-def _is_trusted(address: str, trusted_proxies: tuple[str, ...]) -> bool:
-    try:
-        parsed = ipaddress.ip_address(address)
-    except ValueError:
-        return False
-    return any(parsed in network for network in _networks(trusted_proxies))
-
-
-@functools.lru_cache(maxsize=1)
-def _networks(ranges: tuple[str, ...]) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
-    return [ipaddress.ip_network(text, strict=False) for text in ranges]

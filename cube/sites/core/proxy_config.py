@@ -44,7 +44,7 @@ from cube.model.network.ingress import (
 from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
 from cube.model.task import Task
-from cube.sites.core.access_config import client_routes, guard_handlers
+from cube.sites.core.access_config import LOGIN_ADDRESS, client_routes, guard_handlers, login_routes
 from cube.sites.core.access_log import LOGGING, VISITOR_ROUTE
 from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
 from cube.sites.core.dashboard_config import agent_hop
@@ -332,6 +332,13 @@ def document(
     if certified := [host for host in hosts if host in certificates]:
         policies = [*map(_policy, certified), *nameless_policies(trusted_proxies, certified[0])]
         servers["https"] = _server(HTTPS_PORT, routes) | {"tls_connection_policies": policies}
+    if logins := {name: found for own in (users or {}).values() for name, found in own.items()}:
+        servers["login"] = {
+            "listen": [LOGIN_ADDRESS],
+            "automatic_https": {"disable": True},
+            "protocols": ["h1"],
+            "routes": login_routes(logins),
+        }
     return {
         "admin": {
             "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",
