@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from functools import partial
+from typing import Protocol
 from urllib.parse import quote
 
 import aiohttp
@@ -97,7 +98,8 @@ async def show_job_logs(call: Call) -> web.StreamResponse:
     """Return the output of all tasks of a job, as one JSON object per line."""
     job = find_job(call.state, call.path("job"))
     call.job = job.name
-    return await JobOutput(call, job, read_wanted(call, job)).respond()
+    wanted = read_wanted(call, job)
+    return await JobOutput(call, job, wanted, _TaskSources(call, job, wanted)).respond()
 
 
 def read_wanted(call: Call, job: Job, *, has_failures: bool = True) -> Wanted:
@@ -144,62 +146,96 @@ def _read_selection(call: Call, job: Job) -> Selection:
     return Selection(group, slot, version)
 
 
-class JobOutput:
-    """The merged output for one request. A request from another node covers only local tasks."""
+class Sources(Protocol):
+    """The places that one request's lines come from, on this node and on others."""
 
-    # the last part of the route, and the words for what a node contributes
-    RESOURCE, CONTENT = "logs", "the output of its tasks"
+    resource: str  # the last part of the route at which other nodes serve their lines
+    content: str  # the words for a node's lines, as in "its requests cannot be read"
+
+    async def prepare(self, merged: MergedLines) -> list[LogLine]:
+        """Get ready for the other methods, and return the notices that precede all lines."""
+
+    def other_nodes(self, state: ClusterState) -> Mapping[NodeId, Mapping[str, str]]:
+        """Return the other nodes to read from, each with its extra query parameters."""
+
+    def add_local(self, merged: MergedLines, log_query: LogQuery, *, is_first: bool) -> bool:
+        """Add this node's new sources to `merged`. Return False if one must wait for a free slot."""
+
+
+class _TaskSources:
+    """The tasks of a job, and the output that nodes keep of their failed attempts."""
+
+    resource, content = "logs", "the output of its tasks"
 
     def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
         self._call, self._job, self._wanted = call, job, wanted
         self._cluster = call.api.cluster
         self._here = self._cluster.node_id()
         self._is_for_node = FORWARDED in call.request.headers
-        self._sources = MergedLines(self._notice)
-        # the local tasks and remote nodes whose output is being read or has been read
-        self._known: set[str] = set()
+        self._known: set[TaskId] = set()  # the local tasks that are being read or have been read
         self._has_warned = False  # whether the client was warned that some tasks are omitted
         self._outdated: set[TaskId] = set()
+        self._failures: list[Failure] = []  # those of this node, until they are added
         self._with_failures: set[NodeId] = set()  # the nodes that keep failed attempts of the job
         if wanted.current_at_ms:
             tasks = call.state.tasks_under(job)
             self._outdated = wanted.tasks.outdated(tasks, wanted.current_at_ms)
 
+    async def prepare(self, merged: MergedLines) -> list[LogLine]:
+        self._failures = await self._find_failures(merged)
+        return self._expired()
+
+    def other_nodes(self, state: ClusterState) -> dict[NodeId, dict[str, str]]:
+        """Return the other nodes that have failures, or tasks matching the request."""
+        tasks = (state.tasks[one] for ids in _task_ids(state, self._job).values() for one in ids)
+        with_tasks = {task.node_id for task in tasks if self._takes(task)}
+        for_failures = {"failed": self._wanted.failed, "failure": self._wanted.failure}
+        return {
+            node_id: for_failures if node_id in self._with_failures else {}
+            for node_id in (with_tasks | self._with_failures) - {self._here}
+        }
+
+    def add_local(self, merged: MergedLines, log_query: LogQuery, *, is_first: bool) -> bool:
+        """Add this node's new tasks. Return False if one must wait for a free slot.
+
+        Unfinished tasks have priority, followed by the newest tasks. In a failing job, the newest
+        tasks are the latest failures.
+        """
+        state = self._cluster.state()
+        ids = _task_ids(state, self._job)
+        tasks = [
+            task
+            for task in state.tasks_of_node(self._here)
+            if task.job_id in ids and self._takes(task)
+        ]
+        tasks.sort(key=lambda task: (task.ended, -task.created_at_ms))
+        current = {task.id for task in tasks}
+        self._known = {one for one in self._known if one in current or merged.is_reading(one)}
+        fresh = [task for task in tasks if task.id not in self._known]
+        here = state.name_of_node(self._here)
+        free_slots = max(0, TASKS_MAX - sum(merged.is_reading(task.id) for task in tasks))
+        for task in fresh[:free_slots]:
+            self._known.add(task.id)
+            merged.add(task.id, here, partial(read_lines, self._call, task), log_query)
+        left_out = fresh[free_slots:]
+        if left_out and not self._has_warned:
+            self._has_warned = True
+            merged.add_notice(
+                here,
+                f"{len(left_out)} older tasks are left out: at most {TASKS_MAX} of a node are read at "
+                "once; choose a group or a version",
+            )
+        if is_first:
+            # skip these tasks permanently, so that their old output never appears among live lines
+            self._known.update(task.id for task in left_out)
+            self._add_failures(merged, self._failures)
+            self._failures = []
+        return is_first or not left_out
+
     def _takes(self, task: Task) -> bool:
         if self._wanted.failed is Failed.ONLY:
             return False
         return self._wanted.tasks.takes(task) and task.id not in self._outdated
-
-    def _notice(self, node: str, text: str) -> LogLine:
-        return LogLine(rfc3339(self._call.api.host_clock.now_ms()), "", "", node, CUBE, text)
-
-    async def respond(self) -> web.StreamResponse:
-        heartbeat = HEARTBEAT if self._wanted.log.follow else b""
-        # Failures become notices in the stream, so the response need not wait for its first line.
-        response = new_response(NDJSON)
-        return await relay(self._call, response, self._pieces(), follow=True, heartbeat=heartbeat)
-
-    async def _pieces(self) -> AsyncGenerator[bytes, None]:
-        sources, log = self._sources, self._wanted.log
-        try:
-            failures = await self._find_failures()
-            self._update_sources(log, is_first=True)
-            self._add_failures(failures)
-            for piece in drain_as_json(self._expired()):
-                yield piece
-            async with contextlib.aclosing(self._past()) as past:
-                async for batch in past:
-                    for piece in drain_as_json(batch):
-                        yield piece
-            if log.follow:
-                yield HEARTBEAT
-                sources.run("", self._watch_for_new_tasks())
-            sources.go_on()
-            while (lines := await sources.next()) is not None:
-                for piece in drain_as_json(lines):
-                    yield piece
-        finally:
-            await sources.close()
 
     def _expired(self) -> list[LogLine]:
         """Return a notice if the request covers a time whose tasks have been deleted."""
@@ -216,25 +252,25 @@ class JobOutput:
         )
         return [LogLine(None, "", "", "", CUBE, text, expired=True)]
 
-    async def _find_failures(self) -> list[Failure]:
+    async def _find_failures(self, merged: MergedLines) -> list[Failure]:
         """Return the wanted failures of this node, and find the other nodes that have any."""
         wanted, state = self._wanted, self._cluster.state()
         if wanted.failed is Failed.OMIT:
             return []
         if not self._is_for_node:
             answers, missing = await ask_nodes(self._call, self._job, wanted.log.since_ms)
-            read_anyway = self._other_nodes(state, self._ids(state).values())
+            read_anyway = self.other_nodes(state)
             for node_id, why in missing.items():
                 if node_id not in read_anyway:
                     text = f"{why}; any failed attempts on it are missing"
-                    self._sources.add_notice(state.name_of_node(node_id), text)
+                    merged.add_notice(state.name_of_node(node_id), text)
             self._with_failures = set(answers)
             if self._here not in answers:
                 return []
         try:
             failures = await self._cluster.failures.of_job(self._job.id)
         except Unavailable as error:
-            self._sources.add_notice(state.name_of_node(self._here), str(error))
+            merged.add_notice(state.name_of_node(self._here), str(error))
             return []
         return [
             failure
@@ -244,20 +280,74 @@ class JobOutput:
             and failure.at_ms >= wanted.log.since_ms
         ]
 
-    def _add_failures(self, failures: list[Failure]) -> None:
+    def _add_failures(self, merged: MergedLines, failures: list[Failure]) -> None:
         log = msgspec.structs.replace(self._wanted.log, follow=False)
         if log.tail == 0:
             return
         here = self._cluster.state().name_of_node(self._here)
-        read_tasks = {one.task_id for one in failures if self._sources.is_reading(one.task_id)}
+        read_tasks = {one.task_id for one in failures if merged.is_reading(one.task_id)}
         for number, part in enumerate(by_source(failures)):
             source = partial(read_kept, self._call, part, read_tasks)
-            self._sources.add(f"failures {number}", here, source, log)
+            merged.add(f"failures {number}", here, source, log)
+
+
+def _task_ids(state: ClusterState, job: Job) -> dict[JobId, JobTaskIds]:
+    """Return a mapping from job ids to task ids, covering the job and all its runs."""
+    job = state.jobs.get(job.id, job)
+    return {run.id: state.ids_of_job(run.id) for run in (job, *state.runs_of(job))}
+
+
+def is_removed(state: ClusterState, job_id: JobId) -> bool:
+    job = state.jobs.get(job_id)
+    return job is None or job.deleted
+
+
+class JobOutput:
+    """The merged output for one request. A request from another node covers only local sources."""
+
+    def __init__(self, call: Call, job: Job, wanted: Wanted, sources: Sources) -> None:
+        self._call, self._job, self._wanted = call, job, wanted
+        self._sources = sources
+        self._cluster = call.api.cluster
+        self._here = self._cluster.node_id()
+        self._is_for_node = FORWARDED in call.request.headers
+        self._merged = MergedLines(self._notice)
+        self._known: set[NodeId] = set()  # the other nodes that are being read or have been read
+
+    def _notice(self, node: str, text: str) -> LogLine:
+        return LogLine(rfc3339(self._call.api.host_clock.now_ms()), "", "", node, CUBE, text)
+
+    async def respond(self) -> web.StreamResponse:
+        heartbeat = HEARTBEAT if self._wanted.log.follow else b""
+        # Failures become notices in the stream, so the response need not wait for its first line.
+        response = new_response(NDJSON)
+        return await relay(self._call, response, self._pieces(), follow=True, heartbeat=heartbeat)
+
+    async def _pieces(self) -> AsyncGenerator[bytes, None]:
+        merged, log = self._merged, self._wanted.log
+        try:
+            notices = await self._sources.prepare(merged)
+            self._update_sources(log, is_first=True)
+            for piece in drain_as_json(notices):
+                yield piece
+            async with contextlib.aclosing(self._past()) as past:
+                async for batch in past:
+                    for piece in drain_as_json(batch):
+                        yield piece
+            if log.follow:
+                yield HEARTBEAT
+                merged.run("", self._watch_for_new_tasks())
+            merged.go_on()
+            while (lines := await merged.next()) is not None:
+                for piece in drain_as_json(lines):
+                    yield piece
+        finally:
+            await merged.close()
 
     async def _past(self) -> AsyncGenerator[list[LogLine], None]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
         timeout_s *= 1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR
-        async with contextlib.aclosing(self._sources.past(timeout_s)) as batches:
+        async with contextlib.aclosing(self._merged.past(timeout_s)) as batches:
             if self._wanted.total is None:
                 async for lines in batches:
                     yield lines
@@ -272,7 +362,7 @@ class JobOutput:
                 if newest.is_cut and newest.bytes_max > SMALL_TAIL_BYTES:
                     here = self._cluster.state().name_of_node(self._here)
                     text = "older lines are left out, because they are too large; ask for all lines"
-                    self._sources.add_notice(here, text)
+                    self._merged.add_notice(here, text)
                 yield newest.take()
 
     def _reserve_tail(self, slot: contextlib.ExitStack, newest: Newest) -> None:
@@ -285,7 +375,7 @@ class JobOutput:
         except Problem as problem:
             newest.limit_to(SMALL_TAIL_BYTES)
             here = self._cluster.state().name_of_node(self._here)
-            self._sources.add_notice(here, f"older lines are left out: {problem}")
+            self._merged.add_notice(here, f"older lines are left out: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the full output of each new task.
@@ -300,13 +390,13 @@ class JobOutput:
             # Rescan only when the set of tasks or nodes changes. A scan takes milliseconds, and
             # task states change constantly.
             state = self._cluster.state()
-            current = self._ids(state), state.nodes
+            current = _task_ids(state, self._job), state.nodes
             # When filtering by version, always rescan, because a task's version can change in
             # place.
             if current != previous or self._wanted.tasks.version:
                 previous = current if self._update_sources(log_query) else None
             if self._wanted.until_done and previous is not None and self._is_done(state):
-                self._sources.stop_retrying()
+                self._merged.stop_retrying()
                 return
             await asyncio.sleep(self._call.api.settings.stream_poll_ms / 1000)
 
@@ -317,66 +407,28 @@ class JobOutput:
             return False
         return all(task.ended for task in state.tasks_under(job) if selection.takes(task))
 
-    def _ids(self, state: ClusterState) -> dict[JobId, JobTaskIds]:
-        """Return a mapping from job ids to task ids, covering the job and all its runs."""
-        job = state.jobs.get(self._job.id, self._job)
-        return {run.id: state.ids_of_job(run.id) for run in (job, *state.runs_of(job))}
-
     def _is_over(self) -> bool:
-        job = self._cluster.state().jobs.get(self._job.id)
-        return job is None or job.deleted
+        return is_removed(self._cluster.state(), self._job.id)
 
     def _update_sources(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
-        """Start reading any new sources of output. Return False if a source must wait for a free slot.
-
-        Unfinished tasks have priority, followed by the newest tasks. In a failing job, the newest
-        tasks are the latest failures.
-        """
-        state, sources = self._cluster.state(), self._sources
-        ids = self._ids(state)
-        nodes = () if self._is_for_node else self._other_nodes(state, ids.values())
-        tasks = [
-            task
-            for task in state.tasks_of_node(self._here)
-            if task.job_id in ids and self._takes(task)
-        ]
-        tasks.sort(key=lambda task: (task.ended, -task.created_at_ms))
-        current = {*nodes, *(task.id for task in tasks)}
-        self._known = {name for name in self._known if name in current or sources.is_reading(name)}
-        for node_id in nodes:
+        """Start reading any new sources of output. Return False if one must wait for a free slot."""
+        state, merged = self._cluster.state(), self._merged
+        nodes = {} if self._is_for_node else self._sources.other_nodes(state)
+        self._known = {one for one in self._known if one in nodes or merged.is_reading(one)}
+        for node_id, extra in nodes.items():
             name = state.name_of_node(node_id)
             if node_id not in self._known and _may_answer(state.nodes.get(node_id)):
                 self._known.add(node_id)
-                sources.add(node_id, name, partial(self._read_node, node_id), log_query)
+                merged.add(node_id, name, partial(self._read_node, node_id, extra), log_query)
             elif is_first and node_id in state.nodes:
-                sources.add_notice(name, f"the node has left; {self.CONTENT} cannot be read")
-        fresh = [task for task in tasks if task.id not in self._known]
-        here = state.name_of_node(self._here)
-        free_slots = max(0, TASKS_MAX - sum(sources.is_reading(task.id) for task in tasks))
-        for task in fresh[:free_slots]:
-            self._known.add(task.id)
-            sources.add(task.id, here, partial(read_lines, self._call, task), log_query)
-        left_out = fresh[free_slots:]
-        if left_out and not self._has_warned:
-            self._has_warned = True
-            sources.add_notice(
-                here,
-                f"{len(left_out)} older tasks are left out: at most {TASKS_MAX} of a node are read at "
-                "once; choose a group or a version",
-            )
-        # skip these tasks permanently, so that their old output never appears among live lines
-        if is_first:
-            self._known.update(task.id for task in left_out)
-        return is_first or not left_out
+                text = f"the node has left; {self._sources.content} cannot be read"
+                merged.add_notice(name, text)
+        return self._sources.add_local(merged, log_query, is_first=is_first)
 
-    def _other_nodes(self, state: ClusterState, jobs: Iterable[JobTaskIds]) -> set[NodeId]:
-        """Return the other nodes that have failures, or tasks matching the request."""
-        tasks = (state.tasks[task_id] for ids in jobs for task_id in ids)
-        with_tasks = {task.node_id for task in tasks if self._takes(task)}
-        return (with_tasks | self._with_failures) - {self._here}
-
-    async def _read_node(self, node_id: NodeId, log_query: LogQuery) -> AsyncGenerator[Batch, None]:
-        """Yield the output of the job's tasks on another node.
+    async def _read_node(
+        self, node_id: NodeId, extra: Mapping[str, str], log_query: LogQuery
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield the job's output from another node. `extra` is added to the query.
 
         May raise Problem, Unavailable or ClientError.
         """
@@ -384,11 +436,9 @@ class JobOutput:
         if node is None or self._is_over():
             return
         if node.status is NodeStatus.DOWN:
-            raise Unavailable(f"the node is down; {self.CONTENT} cannot be read")
-        path = f"/v1/jobs/{quote(self._job.name, safe='')}/{self.RESOURCE}"
-        parameters = self._parameters(log_query)
-        if node_id in self._with_failures:
-            parameters |= {"failed": self._wanted.failed, "failure": self._wanted.failure}
+            raise Unavailable(f"the node is down; {self._sources.content} cannot be read")
+        path = f"/v1/jobs/{quote(self._job.name, safe='')}/{self._sources.resource}"
+        parameters = {**self._parameters(log_query), **extra}
         opening = forwarding.opened(
             self._call, node, path, parameters=parameters, lasts=log_query.follow
         )

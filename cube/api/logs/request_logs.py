@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator
 from functools import partial
 from urllib.parse import quote
 
@@ -12,17 +12,16 @@ from aiohttp import web
 
 from cube.api.call import Call
 from cube.api.limits.shares import Lane
-from cube.api.logs.job_logs import JobOutput, read_wanted
+from cube.api.logs.job_logs import JobOutput, Wanted, is_removed, read_wanted
 from cube.api.logs.lines import CUBE
+from cube.api.logs.merge import MergedLines
 from cube.api.logs.task_logs import Batch, LogQuery, reserve
 from cube.api.lookup import find_job
 from cube.api.render import rfc3339
-from cube.model.cluster import ClusterState
+from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.site_traffic import SiteRequest
-from cube.model.task import Task
-from cube.model.task_ids import JobTaskIds
 from cube.model.units import format_size
 from cube.model.views.tasks import LogLine
 from cube.model.views.traffic import RequestView
@@ -37,37 +36,40 @@ async def show_requests(call: Call) -> web.StreamResponse:
     """Return the requests to a job's sites, as one JSON object per line."""
     job = find_job(call.state, call.path("job"))
     call.job = job.name
-    return await _Requests(call, job, read_wanted(call, job, has_failures=False)).respond()
+    wanted = read_wanted(call, job, has_failures=False)
+    return await JobOutput(call, job, wanted, _RequestSources(call, job, wanted)).respond()
 
 
-class _Requests(JobOutput):
-    """The merged requests of a job. The sources are the nodes' request logs instead of tasks."""
+class _RequestSources:
+    """The nodes' request logs. See cube.api.logs.job_logs.Sources."""
 
-    RESOURCE, CONTENT = "requests", "its requests"
+    resource, content = "requests", "its requests"
 
-    def _takes(self, task: Task) -> bool:
-        return False
+    def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
+        self._call, self._job, self._wanted = call, job, wanted
+        self._cluster = call.api.cluster
+        self._here = self._cluster.node_id()
 
-    def _expired(self) -> list[LogLine]:
+    async def prepare(self, merged: MergedLines) -> list[LogLine]:
         return []
 
-    def _other_nodes(self, state: ClusterState, jobs: Iterable[JobTaskIds]) -> set[NodeId]:
+    def other_nodes(self, state: ClusterState) -> dict[NodeId, dict[str, str]]:
         """Return all other nodes, because a node keeps its log after its proxy has gone."""
         since_ms = max(self._wanted.log.since_ms, self._job.created_at_ms)
         return {
-            node.id
+            node.id: {}
             for node in state.nodes.values()
             if node.id != self._here
             and node.status is not NodeStatus.LEFT
             and (node.status is not NodeStatus.DOWN or node.status_at_ms >= since_ms)
         }
 
-    def _update_sources(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
+    def add_local(self, merged: MergedLines, log_query: LogQuery, *, is_first: bool) -> bool:
         traffic = self._call.api.traffic
         if is_first and traffic is not None:
             name = self._cluster.state().name_of_node(self._here)
-            self._sources.add(STREAM, name, partial(self._read, traffic.log, name), log_query)
-        return super()._update_sources(log_query, is_first=is_first)
+            merged.add(STREAM, name, partial(self._read, traffic.log, name), log_query)
+        return True
 
     async def _read(
         self, log: RequestLog, node: str, wanted: LogQuery
@@ -80,7 +82,7 @@ class _Requests(JobOutput):
             # During a flood, a reader might never catch up with the end of the log.
             end_of_past = await asyncio.to_thread(find, tail=0)
             is_past = True
-            while not self._is_over():
+            while not is_removed(self._cluster.state(), job_id):
                 page = await asyncio.to_thread(log.read, job_id, position)
                 if is_past and (page is None or position >= end_of_past):
                     if not wanted.follow:

@@ -126,7 +126,7 @@ async def test_node_that_is_down_is_named_and_the_others_still_answer(tmp_path: 
 async def test_node_of_an_older_release_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_logs._Requests, "RESOURCE", "unknown")
+    monkeypatch.setattr(request_logs._RequestSources, "resource", "unknown")
     async with shop(tmp_path) as cluster:
         assert await cluster.paths() == ["/0", "/2", "/4", "the node's release is too old for this"]
 
