@@ -65,7 +65,7 @@ async def boundary(request: web.Request, handler: Answer) -> web.StreamResponse:
 async def _answer(api: Api, request: web.Request, handler: Answer) -> web.StreamResponse:
     loop = asyncio.get_running_loop()
     started_s = loop.time()
-    context = tracing.context_of(request.headers, api.next_request_id())
+    context = tracing.context_of(request.headers, next(api.request_ids))
     request[REQUEST_ID] = context.request_id
     before = tracing.REQUEST.set(context)
     try:

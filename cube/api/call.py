@@ -10,9 +10,10 @@ import asyncio
 import contextlib
 import enum
 import hashlib
+import itertools
 import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
 import msgspec
@@ -215,6 +216,30 @@ def _shares(settings: ApiSettings) -> Shares:
     )
 
 
+def _request_ids(prefix: str) -> Iterator[str]:
+    return (f"{prefix}-{number}" for number in itertools.count(1))
+
+
+class Pushes:
+    """The registry's memory of the images that are being pushed to this node."""
+
+    def __init__(self) -> None:
+        self.uploads: set[str] = set()  # blob uploads that are receiving data right now
+        # (application, digest) pairs of recent uploads, which may not belong to an image yet
+        self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
+        self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
+        self.check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images
+
+
+class VolumeTools:
+    """The separate queues for each kind of slow request to the engine or the backups."""
+
+    def __init__(self) -> None:
+        self.listings = ToolSlots(VOLUME_TOOLS_MAX)
+        self.measurements = ToolSlots(VOLUME_TOOLS_MAX)
+        self.repository_reads = ToolSlots(VOLUME_TOOLS_MAX)
+
+
 class Api:
     """The objects shared by all requests to one node. Only the event loop may use them."""
 
@@ -246,23 +271,20 @@ class Api:
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
         self.traffic = traffic  # None if this node cannot run a proxy
-        self.engine_listings = ToolSlots(VOLUME_TOOLS_MAX)
-        self.volume_measurements = ToolSlots(VOLUME_TOOLS_MAX)
-        self.repository_reads = ToolSlots(VOLUME_TOOLS_MAX)
-        self.uploads: set[str] = set()  # blob uploads that are receiving data right now
-        # (application, digest) pairs of recent uploads, which may not belong to an image yet
-        self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
-        self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
-        self.image_check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images
-        self.cluster, self.peers, self.tokens, self.seal = cluster, peers, tokens, seal
+        self.tools = VolumeTools()
+        self.pushes = Pushes()
+        self.cluster = cluster
+        self.peers = peers
+        self.tokens = tokens
+        self.seal = seal
         self.read_secret = read_secret  # only to check values, which no response may contain
         self.settings = settings = settings or ApiSettings()
-        self.clock, self.new_id, self.version = clock, new_id, cube.__version__
+        self.clock = clock
+        self.new_id = new_id
+        self.version = cube.__version__
         self.host_clock = host_clock or clock  # the clock that timestamps task output
         # HTTP session for requests to other nodes; stays open while the app is running
         self.session: ClientSession | None = None
-        # all nodes serve their API with the same URL scheme
-        self.scheme = "https" if access.node_tls is not None else "http"
         self.reading = FairQueue(READING_BYTES_MAX)
         self.plan_queue = FairQueue(QUEUED_PLANS_MAX)
         self.forecasts: Latest[Forecast] = Latest(clock)
@@ -283,10 +305,18 @@ class Api:
         self.note = note  # audits a write that bypasses the log; False if it was only counted
         self.sign_ins = SignInCodes()
         self.tunnels = RecentTunnels()
-        self.note_use, self.diagnose, self.sender, self.dns = note_use, diagnose, sender, dns
+        self.note_use = note_use
+        self.diagnose = diagnose
+        self.sender = sender
+        self.dns = dns
         # tasks that serve streams; cancelled at shutdown
         self.long_requests: set[asyncio.Task[object]] = set()
-        self._request_prefix, self._request_number = new_id()[:8], 0
+        self.request_ids = _request_ids(new_id()[:8])
+
+    @property
+    def scheme(self) -> str:
+        """Return the URL scheme with which all nodes serve their API."""
+        return "https" if self.access.node_tls is not None else "http"
 
     def now_ms(self) -> int:
         """Return the later of this host's time and the cluster's time.
@@ -307,10 +337,6 @@ class Api:
         is_due = token is not None and self.now_ms() - token.used_at_ms >= TOKEN_USE_STEP_MS
         if is_due and state.level >= TOKENS_LEVEL:
             self.note_use(token_id)
-
-    def next_request_id(self) -> str:
-        self._request_number += 1
-        return f"{self._request_prefix}-{self._request_number}"
 
 
 class Call:
@@ -361,7 +387,7 @@ class Call:
         caller's application. Viewers see no bundles, which may hold private files.
         """
         app = self.identity.app
-        if not self.is_viewer and (not app or (app, digest) in self.api.sent_blobs):
+        if not self.is_viewer and (not app or (app, digest) in self.api.pushes.sent_blobs):
             return True
         images = (
             image for repository in self.state.repositories.values() for image in repository.images

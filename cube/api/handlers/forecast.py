@@ -316,5 +316,5 @@ async def _absent_here(call: Call, state: ClusterState) -> AbsentView:
         return set(_local_needs(state, {digest for digest, _ in sole_copies(state)}))
 
     wanted, tasks = await asyncio.to_thread(needs), call.api.cluster.local_tasks
-    absent = await call.run_in_slot(call.api.engine_listings, lambda: tasks.absent(wanted))
+    absent = await call.run_in_slot(call.api.tools.listings, lambda: tasks.absent(wanted))
     return AbsentView(tuple(sorted(absent)))

@@ -23,7 +23,7 @@ async def plan_gc(call: Call) -> Reply[GcPlanView]:
     node = find_node(call.state, call.path("node"))
     if not forwarding.is_here(call, node):
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/gc")
-    waste = await call.run_in_slot(call.api.engine_listings, call.api.cluster.node_gc.waste)
+    waste = await call.run_in_slot(call.api.tools.listings, call.api.cluster.node_gc.waste)
     return call.json(
         GcPlanView(
             node=node.name,

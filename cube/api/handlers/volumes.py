@@ -214,7 +214,7 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/volumes")
     # Without a limit, these requests could occupy every thread that calls the engine.
     names = await call.run_in_slot(
-        call.api.engine_listings, call.api.cluster.local_tasks.volume_names
+        call.api.tools.listings, call.api.cluster.local_tasks.volume_names
     )
     items = tuple(
         NodeVolumeView(

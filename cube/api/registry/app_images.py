@@ -29,8 +29,8 @@ class AppImageCheck:
 
     def __init__(self, call: Call) -> None:
         self._blobs = blobs_of(call)
-        self._diff_ids = call.api.diff_ids
-        self._lock = call.api.image_check_lock
+        self._diff_ids = call.api.pushes.diff_ids
+        self._lock = call.api.pushes.check_lock
         self._remaining_bytes = UNPACKED_BYTES_MAX
 
     async def check(self, manifest: Manifest, data: bytes) -> None:

@@ -247,13 +247,13 @@ def _upload(call: Call) -> tuple[str, int]:
 @contextlib.contextmanager
 def _exclusive(call: Call, upload: str) -> Iterator[None]:
     """Reserve the upload for this request. Raise `Refusal` if another request is using it."""
-    if upload in call.api.uploads:
+    if upload in call.api.pushes.uploads:
         raise Refusal("BLOB_UPLOAD_INVALID", "another request is still sending to this upload")
-    call.api.uploads.add(upload)
+    call.api.pushes.uploads.add(upload)
     try:
         yield
     finally:
-        call.api.uploads.discard(upload)
+        call.api.pushes.uploads.discard(upload)
 
 
 async def _append(call: Call, upload: str) -> int:
@@ -283,7 +283,7 @@ async def _finish(call: Call, upload: str, name: str, digest: str) -> web.Stream
     if not await blobs_of(call).finish(upload, digest):
         raise Refusal("DIGEST_INVALID", f"what was sent is not {digest}")
     if call.identity.app:
-        call.api.sent_blobs.append((call.identity.app, digest))
+        call.api.pushes.sent_blobs.append((call.identity.app, digest))
     return _created_response(name, digest)
 
 

@@ -442,7 +442,7 @@ async def test_concurrent_write_to_the_same_upload_is_rejected(
         yield b"b"
 
     first = asyncio.create_task(fetch(api.client, "PATCH", upload_url, data=slow()))
-    await until(lambda: bool(api.shared.uploads))
+    await until(lambda: bool(api.shared.pushes.uploads))
     assert api.shared.shares.taken(Lane.IMAGES) == 1
     await expect_error(api.client, "PATCH", upload_url, 416, "BLOB_UPLOAD_INVALID", data=b"c")
     go.set()

@@ -129,7 +129,7 @@ async def _list(call: Call, node: Node, project: str, names: Collection[str]) ->
         return ComposeVolumes(node=node.name, items=())
     find = partial(call.api.volumes.compose_volumes, project, names)
     try:
-        found = await call.run_in_slot(call.api.engine_listings, find, SEARCH_TIMEOUT_S)
+        found = await call.run_in_slot(call.api.tools.listings, find, SEARCH_TIMEOUT_S)
     except (VolumeFailed, TimeoutError):
         detail = f"the container engine of {node.name} did not list its volumes"
         raise Problem("driver_failed", detail, hint=f"cube node show {node.name}") from None

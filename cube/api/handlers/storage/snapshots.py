@@ -80,7 +80,7 @@ async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
         return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
     try:
         snapshots = await call.run_in_slot(
-            call.api.repository_reads,
+            call.api.tools.repository_reads,
             partial(call.api.volumes.snapshots, name, id_),
             SNAPSHOTS_TIMEOUT_S,
         )

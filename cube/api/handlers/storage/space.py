@@ -79,7 +79,7 @@ async def _measure(
                     raise
 
     with contextlib.suppress(TimeoutError):
-        await call.run_in_slot(call.api.volume_measurements, measure, MEASURE_TIMEOUT_S)
+        await call.run_in_slot(call.api.tools.measurements, measure, MEASURE_TIMEOUT_S)
     return VolumeSpace(
         node=node.name,
         free_bytes=free_bytes,
