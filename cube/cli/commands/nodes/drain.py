@@ -23,6 +23,7 @@ from cube.cli.waiting.progress import Display, Lines
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.diagnostics.explain import AWAITS_PEER
+from cube.model.network.ingress import HEALTH_PATH
 from cube.model.task import PULLING
 from cube.model.units import listed, plural
 from cube.model.views.dry_runs import NodePlanView
@@ -359,7 +360,10 @@ def wait_for_balancers(client: Client, drained_at: float, timeout_s: float | Non
     """Give trusted load balancers time to see the health check fail. `drained_at` is monotonic."""
     left_s = drained_at + min(BALANCER_WAIT_S, timeout_s or BALANCER_WAIT_S) - time.monotonic()
     if left_s > 0 and client.settings().ingress_trusted_proxies and len(client.nodes()) > 1:
-        note(f"  waiting {math.ceil(left_s)}s for load balancers to notice")
+        note(
+            f"  waiting {math.ceil(left_s)}s for load balancers to notice that {HEALTH_PATH} fails, "
+            "because ingress_trusted_proxies is set"
+        )
         time.sleep(left_s)
 
 

@@ -154,6 +154,7 @@ async def test_drain_gives_trusted_balancers_time_to_notice(
         await cube(api, f"cluster settings ingress_trusted_proxies={trusted}")
         done = await cube(api, words)
     assert ("for load balancers to notice" in done.err) == (clock.at_s >= 30) == bool(trusted)
+    assert ("because ingress_trusted_proxies is set" in done.err) == bool(trusted)
 
 
 @pytest.mark.usefixtures("claims")
