@@ -10,8 +10,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
+from unittest import mock
 
 import docker
 
@@ -143,3 +144,24 @@ def _script(args: list[str], before: list[str] | None = None) -> None:
 def why_no_engines() -> str:
     """Return the reason why this machine cannot run per-host engines, or "" if it can."""
     return why_missing(*PROGRAMS) or why_no_hosts()
+
+
+@contextlib.contextmanager
+def resolving_with(directory: Path, name_server: str, hosts: str = "") -> Iterator[None]:
+    """Make the agents that start in this block use a name server, and more lines in /etc/hosts."""
+    wrap = HostsWithEngines.wrap
+    files = {
+        "resolv.conf": f"nameserver {name_server}\n",
+        "hosts": f"{Path('/etc/hosts').read_text()}\n{hosts}",
+    }
+    for name, text in files.items():
+        (directory / name).write_text(text)
+    script = "".join(f"mount --bind {directory / name} /etc/{name} && " for name in files)
+
+    def wrapped(self: HostsWithEngines, number: int, command: list[str]) -> list[str]:
+        if "agent" in command or "ui" in command:
+            command = ["unshare", "--mount", "sh", "-c", f'{script}exec "$@"', "sh", *command]
+        return wrap(self, number, command)
+
+    with mock.patch.object(HostsWithEngines, "wrap", wrapped):
+        yield

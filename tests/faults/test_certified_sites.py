@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.faults.cluster import Agent
-from tests.faults.engines import HostsWithEngines
+from tests.faults.engines import resolving_with
 from tests.faults.networked import Networked, networked
 from tests.faults.proxies import IMAGE, import_proxy
 from tests.faults.test_sites import HOST, JOB
@@ -75,17 +75,9 @@ class World(NamedTuple):
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     require("caddy", "pebble", "named")
-    directory, wrap = tmp_path_factory.mktemp("certified"), HostsWithEngines.wrap
-    (directory / "resolv.conf").write_text(f"nameserver {OUTSIDE}\n")
-    script = f'mount --bind {directory}/resolv.conf /etc/resolv.conf && exec "$@"'
-
-    def wrapped(self: HostsWithEngines, number: int, command: list[str]) -> list[str]:
-        if "agent" in command or "ui" in command:
-            command = ["unshare", "--mount", "sh", "-c", script, "sh", *command]
-        return wrap(self, number, command)
-
+    directory = tmp_path_factory.mktemp("certified")
     with contextlib.ExitStack() as stack:
-        stack.enter_context(pytest.MonkeyPatch.context()).setattr(HostsWithEngines, "wrap", wrapped)
+        stack.enter_context(resolving_with(directory, OUTSIDE))
         cluster = stack.enter_context(networked(2))
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))

@@ -16,15 +16,19 @@ import pytest
 
 from cube.network.adapters.linux.host import is_local
 from tests.faults.cluster import Agent
+from tests.faults.engines import resolving_with
 from tests.faults.networked import Networked, networked
 from tests.faults.networks import CLIENTS, inside
 from tests.faults.proxies import IMAGE, import_proxy
 from tests.faults.visitor import CONNECT_TIMEOUT_S, Visitor
 from tests.support.bind import ZONE, Bind
 from tests.support.programs import require
+from tests.support.receivers import Inbox, webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 HOST, ADDRESS = f"shop.{ZONE}", "10.99.0.100"
+MANUAL_HOST = "manual.example.org"  # its records lead to all hosts, and Cube does not keep them
+DEAD_NAME = f"{MANUAL_HOST} leads to a node that is down"
 PORT, TTL_S = 8080, 2
 
 JOB = f"""
@@ -33,7 +37,7 @@ type = "service"
 [groups.web]
 image = "busybox"
 count = 3
-ingress = ["{HOST}"]
+ingress = ["{HOST}", "{MANUAL_HOST}"]
 command = ["sh", "-c", "mkdir /tmp/w; echo open >/tmp/w/index.html; exec httpd -f -p 80 -h /tmp/w"]
 stop_timeout = "1s"
 update.min_healthy = "0s"
@@ -45,8 +49,8 @@ checks = [{{ name = "up", type = "http", port = "http", interval = "500ms" }}]
 class Shop:
     """A site on three hosts. `shared` lists each moment at which two hosts had the address."""
 
-    def __init__(self, cluster: Networked, bind: Bind) -> None:
-        self.cluster, self.bind = cluster, bind
+    def __init__(self, cluster: Networked, bind: Bind, inbox: Inbox) -> None:
+        self.cluster, self.bind, self.inbox = cluster, bind, inbox
         self.shared: list[list[str]] = []
 
     def holders(self) -> list[Agent]:
@@ -98,10 +102,16 @@ class Shop:
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     require("caddy", "named")
     directory = tmp_path_factory.mktemp("shop")
+    hosts = "".join(f"10.99.0.{number} {MANUAL_HOST}\n" for number in (1, 2, 3))
     with (
+        resolving_with(directory, CLIENTS, hosts),
         networked(3, CUBE_CLUSTER_NODE_GRACE="5s") as cluster,
         contextlib.closing(Bind(directory, CLIENTS, 53, where=cluster.network.outside)) as bind,
+        contextlib.ExitStack() as stack,
     ):
+        with cluster.network.outside():
+            inbox = stack.enter_context(webhook(CLIENTS))
+        cluster.cube("notify", "add", "hook", f"json://{CLIENTS}:{inbox.port}/hook")
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))
             # An installed engine does this too. Otherwise a slow handover gets ICMP errors.
@@ -112,7 +122,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         sites = (f"ingress_image={IMAGE}", "ingress_acme=off", f"ingress_address={ADDRESS}")
         cluster.cube("cluster", "settings", *sites, *bind.settings, f"dns_ttl={TTL_S}s")
         cluster.cube("run", str(directory / "shop.toml"))
-        yield Shop(cluster, bind)
+        yield Shop(cluster, bind, inbox)
         cluster.check_logs()
 
 
@@ -144,10 +154,26 @@ def test_site_answers_by_dns_and_floating_address_after_the_leader_goes_silent(s
     try:
         with ThreadPoolExecutor() as pool:
             floating_s, dns_s = pool.map(outage_s, (shop.visitor(), by_name))
+        check_dead_name_is_reported(shop, holder)
     finally:
         cluster.network.set_plugged(holder.number, True)
     print(f"back after {floating_s:.1f} s by address, and {dns_s:.1f} s by DNS with TTL {TTL_S} s")
     assert by_name.address != holder.host
+    shop.wait_until_whole()
+    cluster.wait_for("the report ends", lambda: DEAD_NAME not in cluster.cube("status"))
+
+
+def check_dead_name_is_reported(shop: Shop, dead: Agent) -> None:
+    """Check that `status`, `why` and a notification blame the name that still leads to `dead`."""
+    cluster, at = shop.cluster, dead.number % 3 + 1
+
+    def notices() -> list[str]:
+        return [text for text in map("\n".join, shop.inbox.messages) if MANUAL_HOST in text]
+
+    [notice] = cluster.wait_for("a notification names the site", notices)
+    for report in (notice, cluster.cube("status", at=at), cluster.cube("why", "shop", at=at)):
+        assert DEAD_NAME in report
+        assert f"{dead.name} ({dead.host})" in report
 
 
 def test_address_leaves_a_frozen_agent_and_does_not_return_when_it_thaws(shop: Shop) -> None:

@@ -104,6 +104,7 @@ FEATURES = {
         "tests/simulation/test_simulation.py::test_simulated_outages_are_forecast_and_reported"
     ),
     "sites and certificates": "tests/faults/test_certified_sites.py",
+    "sites that outlive a host": "tests/faults/test_silent_host.py",
     "upgrades": (
         "tests/e2e/test_rolling_upgrade.py::test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks"
     ),

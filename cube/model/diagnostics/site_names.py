@@ -140,12 +140,14 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
         for code, select, explain in _RULES:
             if is_found:
                 yield Finding(code, job, is_expected=True)
-            elif affected := {site.host: bad for site in sites if (bad := select(state, site))}:
-                arrivals = {one.address: one for bad in affected.values() for one in bad}
+            elif affected := [site for site in sites if select(state, site)]:
+                # Names whose records Cube changes must not hide those that the user has to change.
+                lasting = [site for site in affected if not site.spares]
+                named = lasting or affected
+                arrivals = {one.address: one for site in named for one in select(state, site)}
                 detail = explain([arrivals[address] for address in sorted(arrivals)])
-                found = Finding(code, job, min(affected), len(affected), detail)
-                is_passing = all(site.spares for site in sites if site.host in affected)
-                yield _passing(found) if is_passing else found
+                found = Finding(code, job, min(site.host for site in named), len(named), detail)
+                yield found if lasting else _passing(found)
                 is_found = True
 
 

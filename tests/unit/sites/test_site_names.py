@@ -241,6 +241,16 @@ async def test_alias_of_a_name_that_cube_keeps_follows_the_nodes_only_with_a_quo
     assert "without a quorum" in shown(found, Finding(FindingCode.NO_QUORUM, "n1"))[1].detail
 
 
+async def test_name_that_cube_keeps_does_not_hide_one_that_the_user_must_change() -> None:
+    world, kept = World(sites=("example.org", SHOP)), (address_record(A2),)
+    world.set(dns=DnsSettings("rfc2136", "example.org"))
+    world.state = replace(world.state, dns_names={"example.org": DnsName(kept, kept)})
+    await world.point(A2, name="example.org")
+    await world.point(A2)
+    world.mark()
+    assert world.said() == [DOWN]
+
+
 async def test_cluster_of_one_has_nothing_to_report() -> None:
     world = World(mesh_facts("n2", advertise=A2))
     await world.point(A2)
