@@ -14,7 +14,11 @@ _WAS_ENCRYPTED = {"X-Forwarded-Proto": {"pattern": r"(?i)^(https|wss)\s*(,|$)"}}
 
 
 def wants_visitors(node: Node | None) -> bool:
-    """Return True if the node's health check should pass while its proxy runs."""
+    """Return True if the node's health check should pass while its proxy runs.
+
+    The quorum does not count. A node that is cut off sees the same as the last survivor does, so
+    every node would fail the check whenever the quorum is lost.
+    """
     return node is not None and node.drain_deadline_ms is None and node.shutdown is None
 
 
