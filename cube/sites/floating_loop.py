@@ -71,7 +71,7 @@ class FloatingLoop:
 
     async def leave(self) -> None:
         """Prepare for the agent's exit: keep the address during a restart, or else hand it over."""
-        self._claimant.is_leaving = True
+        self._claimant.leave(self._states.state)
         if self.report is not None:
             await within(LEAVE_S, self._act())
 
@@ -80,7 +80,7 @@ class FloatingLoop:
         return bool(state.settings.ingress.address) or is_mine or self.report is not None
 
     async def _act(self) -> tuple[int, int | None]:
-        """Carry out steps until the next is to wait. Return the state's index and the wait's end."""
+        """Run steps until one is a Wait. Return the state's index and the wait's deadline."""
         claimant, now_ms = self._claimant, self._clock.monotonic_ms
         async with self._acting:
             while True:

@@ -18,6 +18,7 @@ a node asks the LAN who has the address before it takes it, and now and then whi
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Protocol
 
 import msgspec
@@ -30,8 +31,10 @@ from cube.model.network.floating import AddressLease, AddressReport, Hindrance, 
 from cube.model.network.ingress import INGRESS_JOB
 
 TERM_MS = 4_500  # a lifetime of four seconds, which outlasts an election
-# The default of restart_grace. It is also how long the address is gone if the host dies meanwhile.
-RESTART_TERM_MS = 60_000
+# The holder keeps the address while its agent restarts, because a move resets connections. If the
+# host dies meanwhile, the address is gone for the whole term, so the term is short unless no other
+# node could take over. The long one is the default of restart_grace.
+RESTART_TERM_MS, LONE_RESTART_TERM_MS = 15_000, 60_000
 RENEW_MS = 1_000
 # The kernel looks for expired addresses at most once a second (check_lifetime in devinet.c), and
 # its timers may be late by an eighth of their length.
@@ -105,13 +108,13 @@ def wait_ms(term_ms: int) -> int:
 class Claimant:
     """One node's part in holding the floating address. All times are monotonic.
 
-    `report` belongs in the node's facts. Set `is_leaving` when the agent is about to exit.
+    `report` belongs in the node's facts. Call `leave` when the agent is about to exit.
     """
 
     def __init__(self, node_id: NodeId) -> None:
         self.report: AddressReport | None = None
-        self.is_leaving = False
         self._node_id = node_id
+        self._is_leaving = self._is_restarting = False
         self._seen: AddressLease | None = None
         self._seen_ms = 0
         self._inspect_at_ms = self._probe_at_ms = self._renew_at_ms = self._give_way_at_ms = 0
@@ -122,6 +125,11 @@ class Claimant:
         # False while the kernel may have a longer lifetime than TERM_MS, perhaps an earlier agent's.
         self._is_short = False
 
+    def leave(self, state: ClusterState) -> None:
+        """Decide once whether this is a restart, since a late registration would clear the mark."""
+        me = state.nodes.get(self._node_id)
+        self._is_leaving, self._is_restarting = True, bool(me and me.restarting_until_ms)
+
     def next_step(self, state: ClusterState, now_ms: int) -> Wait | Inspect | Hold | Release:
         """Return what to do now. Call this again after carrying out any step but Wait."""
         lease, address = state.address_lease, state.settings.ingress.address
@@ -130,13 +138,13 @@ class Claimant:
         is_mine, me = lease.holder == self._node_id, state.nodes.get(self._node_id)
         if me is None:
             return Wait()
-        is_restarting = self.is_leaving and bool(me.restarting_until_ms)
-        if is_mine and self._must_release(state, now_ms, is_restarting):
+        if is_mine and self._must_release(state, now_ms):
             self._until_ms, self._give_way_at_ms = 0, now_ms + GIVE_WAY_PAUSE_MS
             return Release(LeaseAddress(lease.address, me.id, 0, lease.serial))
-        if self.is_leaving:
-            is_due = is_mine and is_restarting and now_ms < self._until_ms <= now_ms + TERM_MS
-            return self._hold(lease, address, RESTART_TERM_MS, now_ms) if is_due else Wait()
+        if self._is_leaving:
+            is_due = is_mine and self._is_restarting and now_ms < self._until_ms <= now_ms + TERM_MS
+            term_ms = _restart_term_ms(state, me.id)
+            return self._hold(lease, address, term_ms, now_ms) if is_due else Wait()
         if not address:
             return Wait()
         if self.report is None or now_ms >= self._inspect_at_ms:
@@ -163,21 +171,17 @@ class Claimant:
         if is_in_use and lease.holder not in (None, self._node_id):
             self.report = AddressReport(address)  # it was the holder that answered
 
-    def _must_release(self, state: ClusterState, now_ms: int, is_restarting: bool) -> bool:
+    def _must_release(self, state: ClusterState, now_ms: int) -> bool:
         if state.address_lease.address != state.settings.ingress.address:
             return True
         if self.report is not None and self.report.hindrance is not None:
             return True
-        if is_restarting or (now_ms < self._give_way_at_ms and not self.is_leaving):
+        if self._is_restarting or (now_ms < self._give_way_at_ms and not self._is_leaving):
             return False
         standings = _standings(state)
-        own = DOWN if self.is_leaving else standings[self._node_id]
-        return own > SERVING and any(
-            standings[node.id] < own
-            for node in state.nodes.values()
-            if node.id != self._node_id and node.status is NodeStatus.READY
-            if node.facts.floating == AddressReport(state.address_lease.address)
-        )
+        own = DOWN if self._is_leaving else standings[self._node_id]
+        successors = _successors(state, self._node_id)
+        return own > SERVING and any(standings[node.id] < own for node in successors)
 
     def _hold(self, lease: AddressLease, address: str, term_ms: int, now_ms: int) -> Hold:
         self._is_short &= term_ms == TERM_MS
@@ -208,6 +212,23 @@ def hindrance_of(node: Node, address: str) -> Hindrance | None:
     """Return the reason why the node cannot hold the address, or None if it has reported none."""
     report = node.facts.floating
     return report.hindrance if report is not None and report.address == address else None
+
+
+def _ready_others(state: ClusterState, holder: NodeId) -> Iterator[Node]:
+    return (n for n in state.nodes.values() if n.id != holder and n.status is NodeStatus.READY)
+
+
+def _successors(state: ClusterState, holder: NodeId) -> Iterator[Node]:
+    """Yield the other nodes that are ready and have reported that they can hold the address."""
+    able = AddressReport(state.address_lease.address)
+    return (node for node in _ready_others(state, holder) if node.facts.floating == able)
+
+
+def _restart_term_ms(state: ClusterState, holder: NodeId) -> int:
+    # Taking over needs a quorum. The state does not list the voters, so count all nodes.
+    has_majority = 2 * len(list(_ready_others(state, holder))) > len(state.nodes)
+    is_replaceable = has_majority and any(_successors(state, holder))
+    return RESTART_TERM_MS if is_replaceable else LONE_RESTART_TERM_MS
 
 
 def _turn(state: ClusterState, me: Node) -> int:

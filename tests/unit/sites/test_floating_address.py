@@ -268,12 +268,46 @@ async def test_holder_keeps_the_address_during_an_election() -> None:
 
 
 @virtual
+async def test_address_moves_within_twenty_seconds_if_a_restarting_holder_never_returns() -> None:
+    cluster = Cluster()
+    holder = await cluster.settle()
+    await holder.stop(restarts=True)
+    assert (await cluster.watch(20))[-1][0] not in ("", holder.name)
+
+
+@pytest.mark.parametrize("lack", ["no other host on the LAN", "no majority"])
+@virtual
+async def test_holder_that_cannot_be_replaced_keeps_the_address_in_a_long_restart(lack: str) -> None:
+    cluster = Cluster(FakeLan())
+    holder = await cluster.settle()
+    others = [one for one in cluster.agents.values() if one is not holder]
+    if lack == "no majority":
+        cluster.set_status(others[0].name, NodeStatus.DOWN)
+    else:
+        others[0].hindrance = others[1].hindrance = Hindrance.OTHER_LAN
+    await asyncio.sleep(5)
+    await holder.stop(restarts=True)
+    assert await cluster.watch(55) == [(holder.name, 0)]
+
+
+@virtual
+async def test_holder_keeps_the_address_if_its_facts_change_while_it_exits_to_restart() -> None:
+    cluster = Cluster(FakeLan())
+    holder = await cluster.settle()
+    stopping = asyncio.create_task(holder.stop(restarts=True))
+    await asyncio.sleep(2 * TICK_S + 0.001)
+    holder._register()  # this ends the planned restart in the state
+    await stopping
+    assert await cluster.watch(10) == [(holder.name, 0)]
+
+
+@virtual
 async def test_holder_keeps_the_address_during_a_restart_and_is_then_replaced_quickly() -> None:
     cluster = Cluster(FakeLan())
     holder = await cluster.settle()
-    watching = asyncio.create_task(cluster.watch(53))
+    watching = asyncio.create_task(cluster.watch(15))
     await holder.stop(restarts=True)
-    await asyncio.sleep(50)
+    await asyncio.sleep(12)
     holder.start()
     assert await watching == [(holder.name, 0)]
     holder.task.cancel()
