@@ -42,7 +42,7 @@ class RecordType(enum.StrEnum):
 
 
 class Record(msgspec.Struct, frozen=True, order=True):
-    """A record of some name.
+    """A DNS record's type and value.
 
     `value` is an address in canonical form, a lower-case name without a final dot, or unquoted text.
     """
@@ -175,7 +175,7 @@ class DnsName(msgspec.Struct, frozen=True):
 
     @property
     def kept(self) -> tuple[Record, ...]:
-        """Return the records that exist and are Cube's."""
+        """Return the existing records that Cube owns."""
         return tuple(record for record in self.seen if record in self.own)
 
     @property
@@ -191,7 +191,7 @@ class DnsName(msgspec.Struct, frozen=True):
 
 
 class DnsReport(msgspec.Struct, frozen=True):
-    """The records of a name as the leader has found them, and those that it is about to add."""
+    """The records that the leader found at a name, and those that it is about to add."""
 
     name: str
     seen: tuple[Record, ...] = ()
@@ -214,6 +214,6 @@ class RecordDnsNames(msgspec.Struct, frozen=True, tag="dns_names"):
 
 
 class TakeOverRecords(msgspec.Struct, frozen=True, tag="dns_take_over"):
-    """An operator's permission to replace or override these records, which must be all that are foreign."""
+    """An operator's permission to take over names. Each must list all its foreign records."""
 
     names: dict[str, tuple[Record, ...]]

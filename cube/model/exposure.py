@@ -209,7 +209,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
 
 
 def bypasses(spec: JobSpec) -> Iterator[str]:
-    """Yield a `path: message` warning for each port that leads around a login or an allow list."""
+    """Yield a `path: message` warning for each port that bypasses a login or an allow list."""
     for name, group in sorted(spec.groups.items()):
         sites = [site for site in group.ingress if guards_of(group.middlewares, site)]
         if not sites:

@@ -235,7 +235,7 @@ _ReachCode = Literal[
 
 
 def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
-    """Describe a problem on the visitors' way to a site."""
+    """Describe a problem that can keep visitors from reaching a site."""
     subject, number, detail = finding.subject, finding.number, finding.detail
     match code:
         case FindingCode.FLOATING_ADDRESS:

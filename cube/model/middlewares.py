@@ -22,7 +22,7 @@ class BasicAuth(msgspec.Struct, frozen=True):
 
 
 class Guard(NamedTuple):
-    """The part of a middleware that decides who may pass."""
+    """The part of a middleware that controls access."""
 
     allow: tuple[str, ...]
     login: BasicAuth | None

@@ -375,7 +375,7 @@ class CertificateOrderer:
             raise OrderRefused(why)
 
     async def _clean_up(self, name: str) -> None:
-        """Delete the name's TXT records. Those of a zone that is no longer Cube's are forgotten."""
+        """Delete the name's TXT records, or forget them if Cube no longer manages their zone."""
         state = self._deps.states.state
         self._cleaned_at_ms[name] = self._deps.now_ms()
         listing = await self._change_records(name, remove=state.certificates[name].txt_values)

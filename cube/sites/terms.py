@@ -1,4 +1,4 @@
-"""Run a piece of work for as long as this node is the leader."""
+"""Run a coroutine for as long as this node is the leader."""
 
 from __future__ import annotations
 

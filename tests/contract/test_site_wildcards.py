@@ -1,4 +1,4 @@
-"""Tests that the real Caddy gives a wildcard only the requests and handshakes that are its own."""
+"""Tests that the real Caddy gives a wildcard only its own requests and handshakes."""
 
 from __future__ import annotations
 

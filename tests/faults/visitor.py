@@ -1,4 +1,4 @@
-"""A visitor of a site, who is outside the cluster and knows nothing about its hosts."""
+"""A site visitor outside the cluster, with no knowledge of its hosts."""
 
 from __future__ import annotations
 

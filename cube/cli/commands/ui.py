@@ -63,7 +63,7 @@ def ui(settings: Settings, is_printed: bool) -> None:
 
 
 def _leads_to_cluster(client: Client, site: str) -> bool:
-    """Return True if the site works from here. A restored cluster's name may lead to the original."""
+    """Return True if the site works from here. A restored cluster's name may point to the original."""
     node_id = node_behind(site)
     if node_id and any(node.id == node_id and node.status == "ready" for node in client.nodes()):
         return True

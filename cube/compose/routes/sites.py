@@ -188,7 +188,7 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
 
 
 def _with_users(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobSpec:
-    """Have the users of the logins stored. Return the job with the other secrets as external."""
+    """Store the logins' users, and return the job with the other secrets marked external."""
     external = set(spec.external)
     for choice in accepted:
         for name, users in choice.route.users.items():

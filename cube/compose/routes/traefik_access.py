@@ -30,7 +30,7 @@ def named(options: Options, project: str, name: str) -> Options:
 
 
 def access_tree(options: Options) -> dict[str, Any]:
-    """Return the keys of a job file's middleware that decide who may pass."""
+    """Return the keys of a job file's middleware that control access."""
     if _OWNER in options:
         header = options.get("basicauth.headerfield") or None
         secret = None if login_problem(options) else _secret(options)

@@ -41,6 +41,6 @@ def host_matches(text: str) -> list[Match]:
 
 
 def _widened(label: str | None) -> str:
-    """Return a pattern that matches all that `label` does, and all that a site's `*` does."""
+    """Return a pattern that matches everything that `label` or a site's `*` matches."""
     has_dots = label and "." in label and "[^" not in label
     return ".*" if has_dots else "[^.]*"

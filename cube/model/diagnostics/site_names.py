@@ -1,4 +1,4 @@
-"""Judge where the names of sites lead, for the list of problems and for the forecast."""
+"""Check where the names of sites point, for the list of problems and for the forecast."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def _spares(state: ClusterState, name: str, usable: Mapping[NodeId, Record]) -> 
 
 
 def _blocked(state: ClusterState) -> dict[NodeId, Obstacle]:
-    """Return those of the nodes' obstacles that matter to visitors of an HTTPS site."""
+    """Return the nodes' obstacles that affect visitors of an HTTPS site."""
     found = obstacles(state)
 
     def matters(node: Node, obstacle: Obstacle) -> bool:
@@ -130,7 +130,7 @@ def _reach(
 
 
 def site_findings(state: ClusterState) -> Iterator[Finding]:
-    """Yield each job's gravest problem with the names of its sites.
+    """Yield the most serious problem with each job's site names.
 
     The lesser kinds follow as expected findings. Nobody sees those, but they keep a problem that
     was announced from counting as resolved when it gets worse.
@@ -152,7 +152,7 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
 
 
 def _passing(finding: Finding) -> Finding:
-    """Return the finding for names whose records Cube changes, where only caches are behind."""
+    """Return the finding for names that Cube manages, where only cached records are stale."""
     if finding.code is FindingCode.SITE_DOWN:
         detail = "Cube points the DNS records to other nodes, and visitors follow within the TTL"
         return replace(finding, detail=detail, is_implied=True)

@@ -48,7 +48,7 @@ class Hindrance(enum.StrEnum):
 
 
 class AddressReport(msgspec.Struct, frozen=True):
-    """A node's report on whether it can hold `address`."""
+    """A node's report on its ability to hold `address`."""
 
     address: str
     hindrance: Hindrance | None = None

@@ -75,7 +75,7 @@ class LinuxLan:
         return AddressReport(address, Hindrance.IN_USE if mac else None, mac)
 
     async def add(self, address: str, until_ms: int, *, announces: bool) -> None:
-        """Have the address until that monotonic time at the latest. May raise Unavailable."""
+        """Add the address, which expires by `until_ms` (monotonic). May raise Unavailable."""
         line = f"{address} {self._interface} {until_ms} {announces:d}\n"
         try:
             async with asyncio.timeout(ADD_S):

@@ -123,7 +123,7 @@ def _with_leftovers(state: ClusterState, names: Sequence[str]) -> list[str]:
 
 
 def _uncached_ms(state: ClusterState, name: str) -> int:
-    """Return when the authority's resolver has forgotten the TXT record of the name's twin.
+    """Return when the TXT record of the name's twin expires from the authority's cache.
 
     `example.com` and `*.example.com` have their challenges at the same name.
     """
@@ -200,7 +200,7 @@ def users_secret(state: ClusterState, name: str) -> Stored | None:
 
 
 def served_secret(state: ClusterState, name: str) -> Stored | None:
-    """Return the secret with the name's certificate. A wildcard's serves until it has its own."""
+    """Return the secret with the name's certificate, falling back to its wildcard's."""
     return (
         users_secret(state, name) or secret_of(state, name) or secret_of(state, wildcard_of(name))
     )

@@ -60,7 +60,7 @@ class Lan(Protocol):
         ...
 
     async def add(self, address: str, until_ms: int, *, announces: bool) -> None:
-        """Have the address until that monotonic time at the latest, even if the caller is frozen.
+        """Add the address, which expires by `until_ms` (monotonic) even if the caller freezes.
 
         This replaces any earlier lifetime. May raise Unavailable.
         """

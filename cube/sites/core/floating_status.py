@@ -1,4 +1,4 @@
-"""Say which node holds the floating address, and what keeps nodes from holding it."""
+"""Report which node holds the floating address, and what keeps nodes from holding it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def holder_of(state: ClusterState) -> Node | None:
 
 
 def address_findings(state: ClusterState) -> Iterator[Finding]:
-    """Yield a finding if hindrances leave the floating address no node, or only one.
+    """Yield a finding if no node, or only one, can hold the floating address.
 
     Its `name` is that one node.
     """

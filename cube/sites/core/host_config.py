@@ -22,7 +22,7 @@ def host_matcher(host: str, excluded: Sequence[str] = ()) -> dict[str, object]:
 
 
 def any_host(hosts: Sequence[str]) -> list[dict[str, object]]:
-    """Return matchers, of which one matches each of these hosts.
+    """Return a list of matchers that together match these hosts.
 
     A single matcher would not do, because Caddy 2.6 is case-sensitive for over 100 names.
     """

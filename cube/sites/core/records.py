@@ -189,7 +189,7 @@ class RecordPlanner:
         return change_for(name, known, None if name in self._expired else self._addresses)
 
     def forgotten(self, state: ClusterState) -> tuple[str, ...]:
-        """Return the names that are no site's, and where Cube has nothing left to remove."""
+        """Return the names that no site uses, and that have no records left for Cube to remove."""
         covers, names = state.settings.ingress.dns.covers, state.dns_names
         found = tuple(
             name
@@ -204,7 +204,7 @@ class RecordPlanner:
         return found
 
     def due(self, state: ClusterState, now_ms: int) -> list[str]:
-        """Return the names to read next. Those that are known to need a change come alone."""
+        """Return the names to read next. If some are known to need a change, return only those."""
 
         def ready(names: Iterable[str]) -> list[str]:
             return [name for name in names if self._retries.get(name, (0, 0))[0] <= now_ms]
@@ -258,7 +258,7 @@ def _next_standing(before: _Standing | None, obstacle: Obstacle | None, now_ms: 
 
 
 def _new_ttl(state: ClusterState, name: str, known: DnsName) -> Change | None:
-    """Return a change that gives the records the TTL of the settings, if they have another."""
+    """Return a change that applies the configured TTL, if the records have a different one."""
     is_own = known.kept and all(r.type is not RecordType.CNAME for r in known.kept)
     differs = known.ttl_s not in (0, state.settings.ingress.dns.ttl_s)
     return Change(name, known.kept) if is_own and differs and not known.foreign else None

@@ -1,4 +1,4 @@
-"""Decide to which job's site a logged request belongs.
+"""Decide which job's site a logged request belongs to.
 
 The proxy logs only the URL, and the agent may read the line much later. A site can pass to another
 application meanwhile, which must not see the requests from before.

@@ -1,4 +1,4 @@
-"""Record which DNS records are Cube's, and how long they still send visitors to a drained node."""
+"""Track the DNS records that Cube owns, and how long they send visitors to a drained node."""
 
 from __future__ import annotations
 

@@ -277,7 +277,9 @@ async def test_address_moves_within_twenty_seconds_if_a_restarting_holder_never_
 
 @pytest.mark.parametrize("lack", ["no other host on the LAN", "no majority"])
 @virtual
-async def test_holder_that_cannot_be_replaced_keeps_the_address_in_a_long_restart(lack: str) -> None:
+async def test_holder_that_cannot_be_replaced_keeps_the_address_in_a_long_restart(
+    lack: str,
+) -> None:
     cluster = Cluster(FakeLan())
     holder = await cluster.settle()
     others = [one for one in cluster.agents.values() if one is not holder]
