@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from cube.model.cluster import ClusterState, Node, port_key
+from cube.model.diagnostics.path_faults import isolated_nodes
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus
@@ -21,6 +22,7 @@ class Obstacle(enum.StrEnum):
     DOWN = "down"  # also while its host shuts down
     DRAINED = "drained"
     PORT_TAKEN = "port_taken"  # another program has port 80 or 443
+    ISOLATED = "isolated"  # its proxy cannot reach the tasks on most other nodes
     NO_PROXY = "no_proxy"
     SUSPECT = "suspect"  # also while its agent restarts; the node probably still serves
 
@@ -37,20 +39,23 @@ def obstacles(state: ClusterState) -> dict[NodeId, Obstacle]:
     job = state.job_named(INGRESS_JOB)
     proxies = (state.tasks[task_id] for task_id in (state.ids_of_job(job.id) if job else ()))
     with_proxy = {task.node_id for task in proxies if task.live and task.serving}
+    isolated = isolated_nodes(state)
     return {
         node.id: obstacle
         for node in state.nodes.values()
-        if (obstacle := _obstacle(node, node.id in with_proxy))
+        if (obstacle := _obstacle(node, node.id in with_proxy, node.id in isolated))
     }
 
 
-def _obstacle(node: Node, has_proxy: bool) -> Obstacle | None:
+def _obstacle(node: Node, has_proxy: bool, is_isolated: bool) -> Obstacle | None:
     if node.may_be_removed or node.shutdown is not None:
         return Obstacle.DOWN
     if node.drain_deadline_ms is not None:
         return Obstacle.DRAINED
     if not _PROXY_PORTS.isdisjoint(node.facts.mesh.ports_taken):
         return Obstacle.PORT_TAKEN
+    if is_isolated:
+        return Obstacle.ISOLATED
     if not has_proxy:
         return Obstacle.NO_PROXY
     return None if node.status is NodeStatus.READY else Obstacle.SUSPECT

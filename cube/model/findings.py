@@ -41,8 +41,8 @@ class FindingCode(enum.StrEnum):
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
-    DNS_FAILED = "dns_failed"  # the zone; `name` lists the first of `number` host names
-    DNS_FOREIGN = "dns_foreign"  # the same, with `name` as a command's arguments
+    DNS_FAILED = "dns_failed"  # the zone or provider; `name` lists some of `number` host names
+    DNS_FOREIGN = "dns_foreign"  # the zone, with `name` as a command's arguments
     CERTIFICATE = "certificate"  # the host name
     WARNING = "warning"  # the Topic, or the `problem` of a finding that it stands in for
     AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version

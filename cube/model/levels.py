@@ -36,7 +36,7 @@ from cube.model.job import (
     JobSpec,
     PortSpec,
 )
-from cube.model.network.ingress import is_wildcard
+from cube.model.network.ingress import OLD_PROXY_CHECK, PROXY_CHECK, is_wildcard
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ANY_PORTS, ChangeApp
 from cube.model.storage.copies import inner_paths
@@ -313,6 +313,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
     `host = "any"` is dropped, because it is implied, and so are the marks on confidential values.
     Every name resolves to a virtual address. A loopback port is open only where its tasks run.
     A platform is a constraint on the node's architecture. A single task needs no sticky cookie.
+    The proxy's check only connects, because older nodes do not configure its path.
     """
     if level >= SINCE["Resources.assumed_cpu_milli"]:
         return spec
@@ -323,6 +324,7 @@ def spec_for_level(spec: JobSpec, level: int) -> JobSpec:
             update=replace(group.update, is_adaptive=False),
             shutdown_delay_ms=group.shutdown_delay_ms or _old_shutdown_delay_ms(group),
             endpoint_mode=EndpointMode.AUTO,
+            checks=tuple(OLD_PROXY_CHECK if one == PROXY_CHECK else one for one in group.checks),
             ingress_sticky_cookie=group.ingress_sticky_cookie if group.is_replicated else "",
             ports={key: _old_port(port) for key, port in group.ports.items()},
         )

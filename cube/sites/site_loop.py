@@ -19,6 +19,7 @@ from cube.model.logins import Users, users_of
 from cube.model.middlewares import login_secrets
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
+from cube.model.site_clients import trusted_proxies
 from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
 from cube.sites.core.balancer_config import wants_visitors
@@ -113,7 +114,7 @@ class SiteLoop:
         A rejected configuration is not retried until the configuration or the proxy changes.
         """
         wanted, challenges = self.document(state), dict(challenges_of(state))
-        is_passing = wants_visitors(state.nodes.get(self._node_id))
+        is_passing = wants_visitors(state, self._node_id)
         try:
             if is_passing != self._is_passing:
                 self._proxy.set_health(is_passing=is_passing)
@@ -142,12 +143,12 @@ class SiteLoop:
         sites = self._planner.plan(state)
         # invalidates the cache daily, so that generated certificates are renewed
         day = self._clock.now_ms() // DAY_MS
-        trusted_proxies = state.settings.ingress.trusted_proxies
-        inputs = (sites, trusted_proxies, state.stored, state.apps, self._values.site_key(), day)
+        trusted = trusted_proxies(state)
+        inputs = (sites, trusted, state.stored, state.apps, self._values.site_key(), day)
         # this comparison is usually cheap, because unchanged inputs are the same objects
         if inputs != self._document_inputs:
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
-            config = document(sites, found, trusted_proxies, self._users(state, sites))
+            config = document(sites, found, trusted, self._users(state, sites))
             self._document_inputs, self._cached_document = (
                 inputs,
                 msgspec.json.encode(config, order="sorted"),

@@ -15,6 +15,7 @@ from cube.model.errors import Unavailable
 from cube.model.ids import JobId
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.site_traffic import RequestTally, SiteKey, SiteRequest
+from cube.model.site_clients import trusted_proxies
 from cube.ports.clock import Clock
 from cube.sites.core.access_log import parse_requests
 from cube.sites.core.proxy_config import Site
@@ -103,7 +104,7 @@ class TrafficLoop:
         data, has_more = self._spool.take(self._claims.all, BATCH_BYTES)
         # The claims and the state are read after the lines, so that they know every site in them.
         state = self._states.state
-        requests = list(parse_requests(data, self._claims, state.settings.ingress.trusted_proxies))
+        requests = list(parse_requests(data, self._claims, trusted_proxies(state)))
         by_job: defaultdict[JobId, list[SiteRequest]] = defaultdict(list)
         for job_id, request in requests:
             by_job[job_id].append(request)

@@ -348,6 +348,16 @@ async def test_visitor_stays_with_its_task_while_others_come_and_go(
     assert await visit(caddy, late) == {(a, await cookie_for(caddy, a))}
 
 
+async def test_visitor_who_has_logged_in_stays_with_its_task(
+    caddy: CaddyProcess, tasks: list[str]
+) -> None:
+    sticky = Sticky("task", tuple(zip("ab", tasks, strict=False)), tasks[2])
+    await load(caddy, replace(site(DEAD, LOGIN), sticky=sticky))
+    first = await ask(caddy, "/", authorization("ann"))
+    again = await ask(caddy, "/", authorization("ann") | {"Cookie": first.cookie})
+    assert first.text == again.text and first.text.split()[0] in tasks[:2]
+
+
 async def test_request_for_an_unreachable_task_goes_elsewhere_and_keeps_its_cookie(
     caddy: CaddyProcess, tasks: list[str], request: pytest.FixtureRequest
 ) -> None:

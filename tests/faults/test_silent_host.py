@@ -187,6 +187,12 @@ def test_address_leaves_a_frozen_agent_and_does_not_return_when_it_thaws(shop: S
     assert frozen not in shop.holders()
 
 
+def test_address_that_no_node_can_hold_does_not_replace_the_one_that_works(shop: Shop) -> None:
+    with pytest.raises(AssertionError, match=f"so it is {ADDRESS} again"):
+        shop.cluster.cube("cluster", "settings", "ingress_address=198.51.100.50")
+    shop.holder()
+
+
 def test_no_request_to_the_floating_address_fails_in_a_restart_or_a_drain(shop: Shop) -> None:
     cluster, holder = shop.cluster, shop.holder()
     with shop.visitor(connect_timeout_s=20).visiting() as visits:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import docker
+import psutil
 import pytest
 
 from cube.model.network.ingress import HEALTH_PATH, INGRESS_JOB
@@ -137,6 +138,19 @@ DIRECT = """
 name = "direct"
 type = "service"
 groups.web = {{ image = "busybox", count = 0, ingress = "{address}", ports.http.target = 80 }}
+"""
+OFFICE = """
+name: office
+services:
+  web:
+    image: busybox
+    command: httpd -f -p 80 -h /etc
+    init: true
+    expose: [80]
+    x-cube:
+      ingress: office.example.com
+      middlewares: [{allow: [RANGES]}]
+      update: {min_healthy: 1s}
 """
 
 
@@ -519,6 +533,50 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     assert site.ask("/afterwards")[0] == 404
     shop.cluster.wait_for("the agent has caught up", lambda: logged(shop, "/afterwards"))
     assert len(logged(shop, "/meanwhile")) == 1
+
+
+def test_proxy_that_hangs_is_restarted(shop: Shop) -> None:
+    engine = docker.APIClient(base_url=shop.cluster.network.engine(2))
+    with contextlib.closing(engine):
+        [proxy] = [one for one in engine.containers() if INGRESS_JOB in one["Labels"].values()]
+        init = psutil.Process(engine.inspect_container(proxy["Id"])["State"]["Pid"])
+    for process in init.children():
+        process.suspend()
+    assert shop.sites[1].try_ask() is None
+    shop.wait()
+
+
+@pytest.mark.promise("P2")
+def test_container_does_not_pass_for_a_machine_of_its_hosts_lan(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "office.yaml"
+    with cluster.network.dial(cluster.agents[0].host, 443, 10) as sock:
+        office = sock.getsockname()[0]
+    lan = f"{cluster.agents[0].host.rpartition('.')[0]}.0/24"
+    file.write_text(OFFICE.replace("RANGES", f"{lan}, {office}"))
+    cluster.cube("cluster", "settings", f"ingress_trusted_proxies={lan}")
+    cluster.cube("run", str(file))
+    sites = [Site(cluster, agent, "office.example.com") for agent in cluster.agents]
+    cluster.wait_for(
+        "it is served", lambda: all((s.try_ask("/passwd") or (0,))[0] == 200 for s in sites)
+    )
+    try:
+        # Containers reach the other host from their own host's address, as this client does.
+        other = f"office.example.com:443:{cluster.agents[1].host}"
+        curl = (
+            "curl",
+            "-sSk",
+            "--noproxy",
+            "*",
+            "--resolve",
+            other,
+            "https://office.example.com/passwd",
+        )
+        for headers in ((), ("-H", f"X-Forwarded-For: {office}")):
+            assert cluster.run(1, *curl, *headers).strip() == "forbidden"
+    finally:
+        cluster.cube("rm", "--yes", "office")
+        cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
+    shop.wait()
 
 
 def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:

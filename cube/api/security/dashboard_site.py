@@ -14,6 +14,7 @@ from cube.model.entry_nodes import proxy_addresses
 from cube.model.ids import NodeId
 from cube.model.network.forwarded import forwarded_client
 from cube.model.network.ingress import DASHBOARD_HEADER
+from cube.model.site_clients import trusted_proxies
 
 
 def check_route(request: web.BaseRequest, path: str) -> None:
@@ -30,4 +31,4 @@ def client_address(request: web.BaseRequest, state: ClusterState, here: NodeId) 
     if DASHBOARD_HEADER not in request.headers or address not in proxy_addresses(state, here):
         return address
     forwarded_for = request.headers.get("X-Forwarded-For", "")
-    return forwarded_client(forwarded_for, state.settings.ingress.trusted_proxies) or address
+    return forwarded_client(forwarded_for, trusted_proxies(state)) or address

@@ -15,7 +15,9 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
+from cube.client.errors import ApiProblem
 from cube.model.dns import DNS_SECRET
+from cube.model.network.certificates import OFF
 from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural
@@ -63,7 +65,7 @@ def _set_command(kind: str) -> click.Command:
             note(f"https://{name.removeprefix(CERT)} is served with it")
             return
         if name == DNS_SECRET:
-            note("to test it: cube cluster settings dns_provider=NAME dns_zone=ZONE")
+            _test_dns_credentials(settings)
             return
         if name in BACKUP_SECRETS:
             note("to test it: cube cluster settings volume_repository=ADDRESS")
@@ -85,6 +87,22 @@ def _set_command(kind: str) -> click.Command:
         "Redeploys the services that use it."
     )
     return yes_option(set_) if kind == "secret" else set_
+
+
+def _test_dns_credentials(settings: Settings) -> None:
+    """Say whether the DNS provider accepts the stored credentials. They may be for the next one."""
+    shown = settings.client.settings()
+    if shown.dns_provider == OFF:
+        note("to test it: cube cluster settings dns_provider=NAME dns_zone=ZONE")
+        return
+    try:
+        _ = settings.client.change_settings({"dns_zone": shown.dns_zone})
+    except ApiProblem as problem:
+        note(
+            f"warning: {problem.detail}; the sites' records do not follow the nodes until it works"
+        )
+    else:
+        note(f"{shown.dns_provider} accepts it for the zone {shown.dns_zone}")
 
 
 def _read_value(kind: str, name: str, file: str | None) -> bytes:

@@ -24,6 +24,7 @@ _FOLLOW = "let Cube keep the DNS records (dns_provider), or use ingress_address 
 _REASONS = {
     Obstacle.DRAINED: "is drained",
     Obstacle.PORT_TAKEN: f"has another program on port {HTTPS_PORT}",
+    Obstacle.ISOLATED: "cannot reach the other nodes' tasks",
     Obstacle.NO_PROXY: "has no healthy proxy",
 }
 

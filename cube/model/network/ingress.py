@@ -29,6 +29,12 @@ HTTP_PORT, HTTPS_PORT = 80, 443
 # proxy. It differs from port 80 only in that the health check fails.
 FORWARDED_PORT = 7780
 HEALTH_PATH = "/.well-known/cube/health"
+ALIVE_PATH = "/.well-known/cube/alive"  # answers 200 even on a drained node
+# The kernel accepts connections for a proxy that hangs, so the check must wait for an answer.
+PROXY_CHECK = CheckSpec(
+    "answers", CheckType.HTTP, port="http", path=ALIVE_PATH, interval_ms=5_000, timeout_ms=4_000
+)
+OLD_PROXY_CHECK = CheckSpec("listens", CheckType.TCP, port="http", interval_ms=5_000)  # of 0.3.0
 HEALTH_FILE = "healthy"  # exists while the health check is to pass
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).
@@ -166,7 +172,7 @@ def ingress_job(image: str) -> JobSpec:
             "http": PortSpec(target=HTTP_PORT, publish=HTTP_PORT),
             "https": PortSpec(target=HTTPS_PORT, publish=HTTPS_PORT),
         },
-        checks=(CheckSpec("listens", CheckType.TCP, port="http", interval_ms=5_000),),
+        checks=(PROXY_CHECK,),
         update=UpdatePolicy(min_healthy_ms=2_000),
     )
     return JobSpec(

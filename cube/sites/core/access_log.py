@@ -6,6 +6,7 @@ it removes them all, also from the errors that it prints.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import msgspec
@@ -92,6 +93,7 @@ class _Line(msgspec.Struct, gc=False):
     user_id: str = ""
 
 
+_CHALLENGE = re.compile(r"/\.well-known/acme-challenge/[\w-]+")
 _LINE = msgspec.json.Decoder(_Line)
 
 
@@ -100,7 +102,8 @@ def parse_requests(
 ) -> Iterator[tuple[JobId, SiteRequest]]:
     """Yield the requests in these lines with their jobs.
 
-    Damaged lines, unknown sites and the health checks of load balancers are skipped.
+    Damaged lines, unknown sites, the health checks of load balancers and Cube's own probes before
+    it orders a certificate are skipped.
     """
     for text in data.splitlines():
         try:
@@ -115,6 +118,8 @@ def parse_requests(
             continue
         claim = claims.find(asked.host, asked.uri, int((line.ts - line.duration) * 1000))
         if claim is None or asked.uri == HEALTH_PATH:
+            continue
+        if status == 200 and _CHALLENGE.fullmatch(asked.uri) and user_agent == "cube":
             continue
         client = asked.remote_ip
         if forwarded_for and trusted_proxies:

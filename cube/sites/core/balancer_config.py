@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cube.model.cluster import Node
-from cube.model.network.ingress import DIRECTORY, HEALTH_FILE, HEALTH_PATH
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.path_faults import isolated_nodes
+from cube.model.ids import NodeId
+from cube.model.network.ingress import ALIVE_PATH, DIRECTORY, HEALTH_FILE, HEALTH_PATH
 
 Route = dict[str, object]
 
@@ -13,13 +15,16 @@ Route = dict[str, object]
 _WAS_ENCRYPTED = {"X-Forwarded-Proto": {"pattern": r"(?i)^(https|wss)\s*(,|$)"}}
 
 
-def wants_visitors(node: Node | None) -> bool:
+def wants_visitors(state: ClusterState, node_id: NodeId) -> bool:
     """Return True if the node's health check should pass while its proxy runs.
 
     The quorum does not count. A node that is cut off sees the same as the last survivor does, so
     every node would fail the check whenever the quorum is lost.
     """
-    return node is not None and node.drain_deadline_ms is None and node.shutdown is None
+    node = state.nodes.get(node_id)
+    if node is None or node_id in isolated_nodes(state):
+        return False
+    return node.drain_deadline_ms is None and node.shutdown is None
 
 
 def health_route(*, is_forwarded: bool) -> Route:
@@ -35,6 +40,11 @@ def health_route(*, is_forwarded: bool) -> Route:
     why = "this node has no healthy proxy" if is_forwarded else "this node is out of service"
     routes = [*([] if is_forwarded else [passing]), {"handle": [_answer(503, why)]}]
     return _subroute({"path": [HEALTH_PATH]}, routes)
+
+
+def alive_route() -> Route:
+    """Return the route that answers the proxy's own check."""
+    return {"match": [{"path": [ALIVE_PATH]}], "handle": [_answer(200, "ok")], "terminal": True}
 
 
 def _answer(status: int, text: str) -> dict[str, object]:

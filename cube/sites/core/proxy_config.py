@@ -43,10 +43,16 @@ from cube.model.network.ingress import (
 )
 from cube.model.parsing.addresses import join_address, with_host
 from cube.model.security.apps import NameKind, owner_of, split_name
+from cube.model.site_clients import closed_to_containers
 from cube.model.task import Task
 from cube.sites.core.access_config import LOGIN_ADDRESS, client_routes, guard_handlers, login_routes
 from cube.sites.core.access_log import LOGGING, VISITOR_ROUTE
-from cube.sites.core.balancer_config import decrypted_routes, health_route, nameless_policies
+from cube.sites.core.balancer_config import (
+    alive_route,
+    decrypted_routes,
+    health_route,
+    nameless_policies,
+)
 from cube.sites.core.dashboard_config import agent_hop
 from cube.sites.core.host_config import host_matcher
 from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
@@ -197,7 +203,7 @@ def _sites(
             group,
             backends,
             route.is_tls,
-            route.steps,
+            tuple(closed_to_containers(state, step) for step in route.steps),
             excluded_hosts=excluded,
             is_h2c=route.is_h2c,
             sticky=_sticky(state, node, job, route.sticky_cookie, targets),
@@ -321,7 +327,8 @@ def document(
         own = (users or {}).get(site.job, {})
         routes += [_route(site, trusted_proxies, own), *_lookalikes(site, places[site.job], own)]
     routes.append(_NOT_FOUND_ROUTE)
-    plain = [*decrypted_routes(trusted_proxies, routes), *_redirect(hosts), _NOT_FOUND_ROUTE]
+    decrypted = decrypted_routes(trusted_proxies, routes)
+    plain = [alive_route(), *decrypted, *_redirect(hosts), _NOT_FOUND_ROUTE]
     servers = {
         name: _server(port, [_challenge_route(), health_route(is_forwarded=is_forwarded), *plain])
         for name, port, is_forwarded in (

@@ -59,9 +59,11 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
         return None
     group = job.spec.groups[INGRESS_GROUP]
     # Compare canonical image names, because earlier releases stored a shorter form.
-    if canonical(group.image) == canonical(image):
+    image = group.image if canonical(group.image) == canonical(image) else image
+    checks = _standard_spec(state).groups[INGRESS_GROUP].checks  # these change in place
+    if (image, checks) == (group.image, group.checks):
         return None
-    group = msgspec.structs.replace(group, image=image)
+    group = msgspec.structs.replace(group, image=image, checks=checks)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
     return SubmitJob(spec, new_id, job.version, SPECS_BYTES_MAX)
 

@@ -6,22 +6,23 @@ import shlex
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.dns import DnsName
+from cube.model.dns import DnsError, DnsName
 from cube.model.entry_nodes import public_addresses
 from cube.model.findings import Finding, FindingCode
 from cube.model.job import JobSpec
 from cube.model.published_records import node_records
 from cube.model.units import format_duration, listed
 from cube.model.views.dns import DnsNameView, DnsStatus
-from cube.sites.core.certified_names import certified_names, names_of, reported_groups
-from cube.sites.core.records import FORGET_MS
+from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.records import FORGET_MS, record_names
 
 NAMED_MAX = 5
+_ERRORS_OF_ONE_NAME = (DnsError.DELEGATED, DnsError.REJECTED, DnsError.NOT_APPLIED)
 
 
 def name_views(state: ClusterState) -> list[DnsNameView]:
     """Return the names of all sites, and those of removed sites whose records are left."""
-    settings, sites = state.settings.ingress.dns, set(certified_names(state))
+    settings, sites = state.settings.ingress.dns, record_names(state)
     views = []
     for name in sorted(sites.union(filter(settings.covers, state.dns_names))):
         known = state.dns_names.get(name, DnsName()) if settings.covers(name) else DnsName()
@@ -75,14 +76,20 @@ def _problem(state: ClusterState, known: DnsName) -> str:
 
 
 def record_findings(state: ClusterState) -> Iterator[Finding]:
-    """Yield one finding for the names whose records cannot be kept, and one for the foreign ones."""
+    """Yield findings for the names whose records cannot be kept, and one for the foreign ones."""
     settings = state.settings.ingress.dns
     names = {name: one for name, one in state.dns_names.items() if settings.covers(name)}
     problems = {name: why for name, one in names.items() if (why := _problem(state, one))}
-    if problems:
-        why = listed(list(dict.fromkeys(problems.values())), 2)
-        affected = listed(list(problems), NAMED_MAX)
-        yield Finding(FindingCode.DNS_FAILED, settings.zone, affected, len(problems), why)
+    by_subject: dict[str, dict[str, str]] = {}
+    for name, why in problems.items():
+        # A name's lasting problem must not keep a failure of the provider from being announced.
+        failure = names[name].failure
+        is_own = failure is None or failure.error in _ERRORS_OF_ONE_NAME
+        by_subject.setdefault(settings.zone if is_own else settings.provider, {})[name] = why
+    for subject, found in by_subject.items():
+        why = listed(list(dict.fromkeys(found.values())), 2)
+        affected = listed(list(found), NAMED_MAX)
+        yield Finding(FindingCode.DNS_FAILED, subject, affected, len(found), why)
     if foreign := [name for name, one in names.items() if one.foreign and name not in problems]:
         # Records that lead elsewhere may be meant to, for example to a CDN.
         records = {record for name in foreign for record in names[name].foreign}

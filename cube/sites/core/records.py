@@ -32,6 +32,8 @@ from cube.model.dns import (
 )
 from cube.model.entry_nodes import Obstacle, obstacles
 from cube.model.ids import NodeId
+from cube.model.network.ingress import wildcard_of
+from cube.model.network.lookups import Lookup
 from cube.model.published_records import is_published, node_records
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.sites.core.certified_names import certified_names
@@ -60,6 +62,16 @@ class Addresses(NamedTuple):
     serving: tuple[Record, ...] = ()  # added only if the name has no other that serves
     tolerated: tuple[Record, ...] = ()  # not removed
     known: tuple[Record, ...] = ()  # may stay as the last of their type
+
+
+def record_names(state: ClusterState) -> set[str]:
+    """Return the names that need records: those of the sites, and those that they would hide.
+
+    A record at `a.b.example.com` stops `*.example.com` from covering `b.example.com` (RFC 4592).
+    """
+    names = set(certified_names(state))
+    parents = {name.split(".", n)[n] for name in names for n in range(1, name.count("."))}
+    return names | {parent for parent in parents if wildcard_of(parent) in names}
 
 
 def wanted(kept: Collection[Record], addresses: Addresses) -> set[Record]:
@@ -137,6 +149,7 @@ class RecordPlanner:
         self._retries: dict[str, tuple[int, int]] = {}  # the time of the next attempt, and the wait
         self._site_inputs: tuple[object, ...] = ()
         self._access: object = None
+        self._lookups: Mapping[str, Lookup] = {}
         self._stale_inputs: object = None
         self._stale: list[str] = []
 
@@ -145,7 +158,7 @@ class RecordPlanner:
         settings, secret = state.settings.ingress.dns, state.stored.get(_SECRET_KEY)
         if not are_same(inputs := (state.jobs, state.settings), self._site_inputs):
             self._site_inputs = inputs
-            self._sites = set(filter(settings.covers, certified_names(state)))
+            self._sites = set(filter(settings.covers, record_names(state)))
         self._gone_since_ms = {
             name: self._gone_since_ms.get(name, now_ms)
             for name in state.dns_names.keys() - self._sites
@@ -155,6 +168,11 @@ class RecordPlanner:
         }
         if (access := (settings, secret and secret.newest.fingerprint)) != self._access:
             self._access, self._read_at_ms, self._retries = access, {}, {}
+        if state.lookups is not self._lookups:
+            for name, earlier in self._lookups.items():
+                if _has_lost_address(earlier, state.lookups.get(name)):
+                    self._read_at_ms.pop(name, None)  # somebody may have deleted a record
+            self._lookups = state.lookups
         if (addresses := self._judge(state, now_ms)) != self._addresses:
             self._addresses, self._retries = addresses, {}
         stale_inputs = (addresses, self._sites, self._expired, state.dns_names)
@@ -248,6 +266,10 @@ class RecordPlanner:
             self._read_at_ms[name] = now_ms + (RETRY_MS_MAX if known.foreign else CHECK_MS)
             if now_ms < self._settled_at_ms:
                 self._read_at_ms[name] = self._settled_at_ms
+
+
+def _has_lost_address(earlier: Lookup, now: Lookup | None) -> bool:
+    return now is None or not set(earlier.destinations).issubset(now.destinations)
 
 
 def _next_standing(before: _Standing | None, obstacle: Obstacle | None, now_ms: int) -> _Standing:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from msgspec.structs import replace
 
@@ -60,6 +62,16 @@ async def test_settings_are_checked_with_the_provider_and_name_the_sites_outside
         api.shared.dns.failure = DnsFailure(DnsError.TIMEOUT)
         assert (await cube(api, "cluster settings dns_provider=off")).code == OK
         assert api.world.state.settings.ingress.dns == DnsSettings("", ZONE, 30)
+
+
+async def test_new_credentials_are_tested_with_the_provider(tmp_path: Path) -> None:
+    (file := tmp_path / "credentials").write_text("key=wrong\n")
+    async with served() as api:
+        assert isinstance(api.shared.dns, FakeDnsProvider)
+        await cube(api, SETTINGS)
+        api.shared.dns.failure = DnsFailure(DnsError.DENIED)
+        done = await cube(api, f"secret set {DNS_SECRET} {file}")
+        assert f"warning: cannot use the zone {ZONE}" in done.err
 
 
 @pytest.mark.parametrize(

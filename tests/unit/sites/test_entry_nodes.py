@@ -7,14 +7,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cube.model import commands as c
 from cube.model.cluster import Node, port_key
 from cube.model.entry_nodes import Obstacle, entry_nodes, obstacles, public_addresses
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import BRAKED, Desired, Health, NodeStatus, TaskState
-from cube.model.network.addressing import Mesh
+from cube.model.network.addressing import Mesh, PathReport
 from cube.model.network.ingress import FORWARDED_PORT
 from cube.model.restarts import Shutdown
+from cube.sites.core.balancer_config import wants_visitors
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 from tests.fakes.site_cluster import SiteCluster
 
@@ -57,6 +59,27 @@ def test_node_is_an_entry_node_unless_it_has_an_obstacle(
     assert obstacles(state).get(N2) is expected
     names = [one.name for one in entry_nodes(state)]
     assert names == (["n1", "n3"] if expected else ["n1", "n2", "n3"])
+
+
+@pytest.mark.parametrize(
+    ("unreachable", "isolated"),
+    [
+        ({"n1": (2, 3)}, ["n1"]),
+        ({"n2": (1,), "n3": (1,)}, ["n1"]),
+        ({"n1": (2,), "n2": (1,)}, []),
+        ({"n1": (2, 3), "n2": (1, 3), "n3": (1, 2)}, []),
+    ],
+)
+def test_node_gets_no_visitors_if_only_its_tunnel_is_broken(
+    unreachable: dict[str, tuple[int, ...]], isolated: list[str]
+) -> None:
+    cluster, names = SiteCluster(), ["n1", "n2", "n3"]
+    for node in list(cluster.state.nodes.values()):
+        mesh = replace(node.facts.mesh, path=PathReport(unreachable=unreachable.get(node.name, ())))
+        cluster.do(c.RegisterNode(replace(node.facts, mesh=mesh)))
+    others = [name for name in names if name not in isolated]
+    assert [node.name for node in entry_nodes(cluster.state)] == others
+    assert [name for name in names if wants_visitors(cluster.state, NodeId(f"id-{name}"))] == others
 
 
 def test_cluster_without_proxies_has_no_entry_nodes() -> None:

@@ -159,7 +159,7 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
 
 def test_acme_challenge_route_comes_first_and_exists_even_if_there_are_no_sites() -> None:
     cluster = MeshCluster("a")
-    [for_log, first, _, _] = servers(proxy_document(cluster))["http"]["routes"]
+    [for_log, first, *_] = servers(proxy_document(cluster))["http"]["routes"]
     assert for_log == VISITOR_ROUTE  # it answers no request
     assert first["match"][0]["path"] == ["/.well-known/acme-challenge/*"]
     cluster.submit(job("shop", {"web": web("a.org")}))
@@ -167,7 +167,7 @@ def test_acme_challenge_route_comes_first_and_exists_even_if_there_are_no_sites(
         route["handle"][0].get("status_code")
         for route in servers(proxy_document(cluster))["http"]["routes"]
     ]
-    assert kinds == [None, None, None, 308, 404]
+    assert kinds == [None, None, None, 200, 308, 404]
 
 
 def test_certificate_shared_by_several_hosts_is_loaded_once() -> None:

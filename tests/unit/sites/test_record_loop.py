@@ -438,6 +438,36 @@ async def test_drain_does_not_wait_for_an_address_that_stays(addresses: list[str
 
 
 @virtual
+async def test_deeper_site_does_not_hide_a_name_from_a_wildcard_site() -> None:
+    world = await started(ALL, [f"*.{ZONE}", f"a.b.c.{ZONE}"])
+    assert (world.addresses(f"c.{ZONE}"), world.addresses(f"b.c.{ZONE}")) == (ALL, [])
+    assert {one.status for one in name_views(world.state)} == {"kept"}
+
+
+@virtual
+async def test_failure_of_the_provider_is_another_problem_than_that_of_one_name() -> None:
+    world = await started()
+    keys = []
+    for error in (DnsError.DELEGATED, DnsError.DENIED):
+        world.dns.failure = DnsFailure(error)
+        await world.run_for(700)
+        keys += [one.problem for one in record_findings(world.state)]
+    assert len(set(keys)) == 2
+
+
+@virtual
+async def test_deleted_records_return_as_soon_as_the_name_stops_resolving() -> None:
+    world = await started()
+    leads_to = tuple(Destination(one, NodeId(f"id-n{n}")) for n, one in enumerate(ALL, 1))
+    world.do(RecordLookups((Lookup(SHOP, leads_to),)))
+    await world.run_for(5)
+    del world.dns.records[SHOP]
+    world.do(RecordLookups((Lookup(SHOP),)))
+    await world.run_for(3)
+    assert world.addresses() == ALL
+
+
+@virtual
 async def test_reports_count_on_the_records_following_unless_they_cannot() -> None:
     world = await started()
     leads_to = tuple(Destination(one, NodeId(f"id-n{n}")) for n, one in enumerate(ALL, 1))

@@ -122,6 +122,11 @@ async def test_health_check_of_a_load_balancer_is_no_error_of_the_site(world: Wo
     assert world.counts() == {}
 
 
+async def test_probe_before_a_certificate_order_is_not_counted_as_a_visit(world: World) -> None:
+    await world.collect(world.line("shop.org/.well-known/acme-challenge/a-1", user_id="\n\ncube\n"))
+    assert world.counts() == {}
+
+
 async def test_damaged_lines_are_skipped_and_an_incomplete_one_is_awaited(world: World) -> None:
     last = world.line("shop.org/b")
     damaged = [b"\xff{\n", b"[" * 5_000 + b"\n", b"x" * 300_000 + b"\n", b'{"ts": 1}\n']

@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from cube.cli.commands.cluster.backup_password import change_settings
+from cube.cli.commands.cluster.floating_address import held_address, keep_or_restore
 from cube.cli.commands.cluster.join_token import join_token
 from cube.cli.commands.cluster.raft_snapshot import restore
 from cube.cli.commands.cluster.recover import recover
@@ -89,7 +90,10 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
     if given:
+        previous = held_address(settings.client) if "ingress_address" in given else ""
         changed = change_settings(settings, given)
+        if previous and changed.settings.ingress_address not in ("", previous):
+            keep_or_restore(settings.client, changed.settings.ingress_address, previous)
         print_json_result(settings, changed)
         if settings.output == "json":
             return
@@ -102,6 +106,11 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
             if one.status is DnsStatus.OUTSIDE:
                 note(f"warning: {one.name}: {one.message}")
         note("next: cube dns ls")
+    if "ingress_trusted_proxies" in given and shown.ingress_trusted_proxies:
+        note(
+            "warning: list only balancers that end TLS and set X-Forwarded-For; through one that "
+            "only passes TCP on, any visitor can claim any address and pass allow lists"
+        )
     if "ingress_address" in given and shown.ingress_address:
         if len(settings.client.nodes()) == 2:
             note("warning: the address goes if two hosts lose their quorum; keepalived needs none")
