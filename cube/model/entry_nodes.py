@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 
+from cube.model.broken_paths import isolated_nodes
 from cube.model.cluster import ClusterState, Node, port_key
-from cube.model.diagnostics.path_faults import isolated_nodes
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
 from cube.model.lifecycle import NodeStatus

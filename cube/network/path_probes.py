@@ -7,8 +7,8 @@ import contextlib
 import logging
 from collections.abc import Callable, Mapping
 
+from cube.model.broken_paths import answers_probes
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.path_faults import answers_probes
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import UNREACHABLE_MAX, Firewall, PathReport
 from cube.network.core.host_interface import PathLimits, PathProbe

@@ -9,9 +9,8 @@ from collections import Counter
 
 import msgspec
 
-from cube.model.cluster import ClusterState, Node, in_mesh
-from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
+from cube.model.broken_paths import answers_probes, broken_paths
+from cube.model.cluster import ClusterState, Node
 from cube.model.network.addressing import Firewall, PathReport
 from cube.model.units import listed
 
@@ -30,15 +29,6 @@ class PathFault(msgspec.Struct, frozen=True):
     remedy: str
 
 
-def answers_probes(state: ClusterState, node: Node) -> bool:
-    """Return True if the node is expected to answer network probes.
-
-    For such a node, a missing reply indicates a fault.
-    """
-    is_up = node.status is NodeStatus.READY and not node.restarting_until_ms
-    return is_up and node.facts.mesh.path is not None and in_mesh(state.settings, node)
-
-
 def path_faults(state: ClusterState) -> list[PathFault]:
     """Return the nodes that are probably at fault, most likely first.
 
@@ -48,7 +38,7 @@ def path_faults(state: ClusterState) -> list[PathFault]:
     """
     nodes = {node.number: node for node in state.nodes.values() if answers_probes(state, node)}
     reports = {number: node.facts.mesh.path or PathReport() for number, node in nodes.items()}
-    broken = _broken_paths(nodes)
+    broken = broken_paths(nodes)
     counts = Counter(number for path in broken for number in path)
 
     def rank(number: int) -> tuple[bool, bool, int, int]:
@@ -64,25 +54,6 @@ def path_faults(state: ClusterState) -> list[PathFault]:
         if peers or reports[number].resolver_fails:
             faults.append(_fault(nodes[number], reports[number], peers))
     return faults + _narrow_paths(nodes, reports)
-
-
-def isolated_nodes(state: ClusterState) -> set[NodeId]:
-    """Return the nodes that most others cannot reach, provided that they are a minority."""
-    if not any(path.unreachable for one in state.nodes.values() if (path := one.facts.mesh.path)):
-        return set()
-    nodes = {node.number: node for node in state.nodes.values() if answers_probes(state, node)}
-    counts = Counter(number for path in _broken_paths(nodes) for number in path)
-    found = {nodes[number].id for number, count in counts.items() if 2 * count >= len(nodes)}
-    return found if 2 * len(found) < len(nodes) else set()
-
-
-def _broken_paths(nodes: dict[int, Node]) -> set[frozenset[int]]:
-    return {
-        frozenset((number, other))
-        for number, node in nodes.items()
-        for other in (node.facts.mesh.path or PathReport()).unreachable
-        if other in nodes
-    }
 
 
 def _narrow_paths(nodes: dict[int, Node], reports: dict[int, PathReport]) -> list[PathFault]:

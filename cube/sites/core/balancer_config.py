@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cube.model.broken_paths import isolated_nodes
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.path_faults import isolated_nodes
 from cube.model.ids import NodeId
 from cube.model.network.ingress import ALIVE_PATH, DIRECTORY, HEALTH_FILE, HEALTH_PATH
 
