@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
@@ -31,10 +31,6 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
-from cube.compose.assemble import DOTENV
-from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
-from cube.compose.routes.withdraw import SiteRights
-from cube.compose.surroundings import ProjectInputs
 from cube.compose.terms import Advice
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
@@ -61,6 +57,9 @@ from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports, standby_warnings
 from cube.sites.core import proxy_job, record_status
 from cube.sites.core.proxy_config import owners as site_owners
+
+if TYPE_CHECKING:
+    from cube.compose.project import Composed
 
 # number of tasks to process before yielding to the event loop (takes a few milliseconds)
 TASKS_PER_YIELD = 10_000
@@ -282,6 +281,8 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
     """Map each of the job's sites that the caller may not give it to the reason."""
     if not any(group.ingress for group in spec.groups.values()):
         return {}
+    from cube.compose.routes.withdraw import SiteRights
+
     state = call.api.cluster.state()  # includes the sites that an application's token cannot see
     owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
@@ -292,6 +293,11 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
 
 
 def _composed(kind: str, data: bytes, project: str) -> Composed:
+    # Most agents never read a compose file, so they should not spend memory on the code for it.
+    from cube.compose.assemble import DOTENV
+    from cube.compose.project import Composed, parse_compose
+    from cube.compose.surroundings import ProjectInputs
+
     inputs = ProjectInputs(project=project)
     if kind == PROJECT:
         body = decode_json(data, ProjectBody)
@@ -306,6 +312,8 @@ def _composed(kind: str, data: bytes, project: str) -> Composed:
 def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob:
     project, assumed = call.query.get("project", ""), {}
     if kind in _YAML:
+        from cube.compose.project import keep_volume_names, yield_taken_sites
+
         composed = _composed(kind, data, project)
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
