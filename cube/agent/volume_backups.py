@@ -90,7 +90,9 @@ class NodeBackups:
     async def check_repository(self, address: str) -> str:
         return await self.repository(address).ensure()
 
-    def runners(self, outside: Outside) -> dict[OperationKind, Runner]:
+    def runners(
+        self, outside: Outside, base_backup: backup_runners.BaseBackup
+    ) -> dict[OperationKind, Runner]:
         async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
             driver = outside.drivers["docker"]
             return await when_thawed(
@@ -100,7 +102,9 @@ class NodeBackups:
         async def back_up(operation: RunningOperation) -> BackupRecord:
             request, repository, staging = operation.request, self.repository(), self.staging
             if not request.uses_standby:
-                return await backup_runners.back_up(operation, repository, staging, execute)
+                return await backup_runners.back_up(
+                    operation, repository, staging, execute, base_backup
+                )
             if self.standbys is None:
                 raise VolumeFailed(FailureCode.NO_DATA, request.names[0])
             return await backup_runners.back_up_standby(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Collection, Mapping
@@ -11,12 +12,21 @@ from cube.agent.base import Base
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups
+from cube.cluster.state_feed import until
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.model.derived import once_per_change
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId
-from cube.model.storage.operations import FailureCode, OperationKind
+from cube.model.storage.operations import (
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    VolumeData,
+    engine_name,
+    written_names,
+)
 from cube.model.views.volumes import ComposeVolume
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_or_alone, tasks_of_set
@@ -29,13 +39,14 @@ from cube.volumes.failovers import FailoverRunner
 from cube.volumes.imports import ImportRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
-from cube.volumes.operation_loop import OperationLoop, Runner
+from cube.volumes.operation_loop import OperationLoop, Runner, RunningOperation
 from cube.volumes.shutdown import OrderlyShutdown
 from cube.volumes.standby_images import fetch_image
 from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 
 if TYPE_CHECKING:
+    from cube.agent.databases import NodeDatabases
     from cube.volumes.adapters.toolbox import Toolbox
 
 
@@ -50,6 +61,7 @@ class NodeVolumes:
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
         self.shutdown: OrderlyShutdown | None = None
+        self._parts: tuple[Node, Outside] | None = None  # None until the loops have started
         self._imports = ImportRunner(lambda: self.disk, self._unpack)
         self.upload = self._imports.upload
         self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
@@ -102,6 +114,44 @@ class NodeVolumes:
 
         return EngineVolumeDisk(toolbox, self.is_adopted)
 
+    @functools.cached_property
+    def databases(self) -> NodeDatabases:
+        from cube.agent.databases import NodeDatabases
+
+        if self._parts is None:
+            raise VolumeFailed(FailureCode.ENGINE, "this node does not run containers")
+        node, outside = self._parts
+        pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
+        return NodeDatabases(
+            base=self._base,
+            driver=outside.drivers["docker"],
+            propose=node.proposer.propose,
+            new_id=outside.new_id,
+            toolbox=lambda: self.toolbox,
+            disk=lambda: self.disk,
+            staging=lambda: self.backups.staging,
+            pull_image=functools.partial(fetch_image, pull_image, self._copy_image),
+        )
+
+    async def _run_databases(self) -> None:
+        feed = self._base.feed
+        await feed.caught_up.wait()
+        await until(feed, lambda state: _has_databases(state.storage.data))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.databases.home.run())
+            group.create_task(self.databases.target.run())
+
+    def _detaching(self, fill: Runner) -> Runner:
+        """Wrap a runner, so that a database in its new copies does not wait for an old standby."""
+
+        async def run(operation: RunningOperation) -> BackupRecord | None:
+            record = await fill(operation)
+            for name in written_names(operation.request):
+                await self.databases.detach(engine_name(name, operation.request.id))
+            return record
+
+        return run
+
     def is_adopted(self, engine_name: str) -> bool:
         """Return True if the cluster has taken over the Docker volume. Any thread may call this."""
         return self._base.feed.state.storage.is_adopted(engine_name, self._base.node_id)
@@ -122,6 +172,8 @@ class NodeVolumes:
         tasks = [task.id for task in tasks_of_set(state, volume_set) if is_current]
         pause_max_ms = options_of_set(state, volume_set).pause_max_ms
         async with self.backups.staging.copy({name: engine_name}, tasks, pause_max_ms) as copy:
+            if not is_current or state.storage.data_of(node_id, name).is_replicated:
+                await self.databases.detach(copy.volumes[name])
             usage = await self.usage(copy.volumes[name])
             async with pack(toolbox, copy.volumes[name]) as chunks:
                 yield VolumeArchive(0 if usage is None else usage.size_bytes, chunks)
@@ -167,6 +219,7 @@ class NodeVolumes:
         """Return the background loops for volumes. A node without Docker has none."""
         if not self.has_docker:
             return {}
+        self._parts = node, outside
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         standbys = self.backups.standbys = StandbyLoop(
             node_id=node.id,
@@ -193,6 +246,7 @@ class NodeVolumes:
         self.operations = loops.operations
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
         by_name["volume standby rounds"] = standbys.run
+        by_name["database standbys"] = self._run_databases
         self.shutdown = OrderlyShutdown(
             node_id=node.id,
             states=outside.feed,
@@ -214,14 +268,19 @@ class NodeVolumes:
             transfer=self.transfers.receive,
             pull_image=pull_image,
             clock=outside.time,
+            promoter=lambda: self.databases.target,
         )
-        failover = FailoverRunner(disk=lambda: self.disk, pull_image=pull_image)
+        failover = FailoverRunner(
+            disk=lambda: self.disk, pull_image=pull_image, promoter=lambda: self.databases.target
+        )
+        backups = self.backups.runners(outside, lambda name: self.databases.base_backup(name))
         return {
             OperationKind.MOVE: move,
             OperationKind.FAILOVER: failover,
             OperationKind.IMPORT: self._imports,
             OperationKind.UNDO: lambda one: backup_runners.undo(one, self.disk, pull_image),
-            **self.backups.runners(outside),
+            OperationKind.BACKUP: backups[OperationKind.BACKUP],
+            OperationKind.RESTORE: self._detaching(backups[OperationKind.RESTORE]),
         }
 
     async def close(self) -> None:
@@ -232,6 +291,11 @@ class NodeVolumes:
     async def _remove_leftovers(self) -> None:
         with contextlib.suppress(VolumeFailed):  # the next helper container retries the removal
             await self.toolbox.remove_leftovers()
+
+
+@once_per_change
+def _has_databases(data: dict[str, VolumeData]) -> bool:
+    return any(one.is_replicated for one in data.values())
 
 
 def _transfer_tls(base: Base) -> TransferTls | None:

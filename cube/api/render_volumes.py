@@ -148,6 +148,7 @@ def standby_view(
         pause=0.0 if copy is None else copy.freeze_ms / 1000,
         automatic=is_automatic,
         keeps_quorum=keeps_quorum,
+        in_sync=copy is not None and copy.in_sync,
         max_loss=options.max_loss_ms / 1000,
         failover_after=options.failover_after_ms / 1000,
         problem=standby_problem(state, watched, now_ms),

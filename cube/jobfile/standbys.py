@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
-from cube.model.job import GroupSpec, JobSpec, MountType, OnPartition
+from cube.model.job import DriverName, GroupSpec, JobSpec, JobType, MountType, OnPartition
 from cube.model.parsing.tree_reader import Errors, Table, join
 from cube.model.standby_rules import DeclaredSet, standby_sets
 from cube.model.storage.standbys import INTERVAL_MS_MIN
@@ -15,6 +16,12 @@ from cube.model.units import exact_duration
 # The range of the default lease. A shorter one would stop the database during a slow election, and
 # a longer one would add too much to the loss.
 LOST_AFTER_MS_LOW, LOST_AFTER_MS_HIGH = 10_000, 30_000
+# The server is asked for its settings too. This only lets `cube run` refuse the obvious cases.
+_UNSAFE_OPTION = re.compile(
+    r"\b(?:(?:fsync|synchronous[_-]commit)=(?:off|false|no|0|local|remote_write)\b"
+    r"|wal[_-]level=minimal|synchronous[_-]standby[_-]names)",
+    re.IGNORECASE,
+)
 
 
 def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> JobSpec:
@@ -26,6 +33,8 @@ def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> Jo
     for declared in standby_sets(job):
         _check_coverage(job, declared, errors)
         _check_interval(declared, errors)
+        for problem, hint in _database_problems(job, declared) if declared.databases else ():
+            errors.add(_path(declared.databases[0], "standby"), problem, hint)
         for name in declared.groups if declared.automatic else ():
             groups[name] = _leased(groups[name], tables[name], declared)
     for name, table in tables.items():
@@ -64,6 +73,23 @@ def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None
             if mount.is_sticky and mount.type is not MountType.VOLUME:
                 problem = f"cannot cover {mount.source}, which group {group_name} keeps on its host"
                 errors.add(path, problem, "use a named volume instead")
+
+
+def _database_problems(job: JobSpec, declared: DeclaredSet) -> Iterator[tuple[str, str]]:
+    """Yield each reason why PostgreSQL could not replicate the set, with a hint."""
+    name, group = declared.groups[0], job.groups[declared.groups[0]]
+    if len(declared.groups) > 1:
+        others = ", ".join(declared.groups)
+        yield f"can follow only one group, but {others} share volumes or a network", "separate them"
+    elif others := ", ".join(one for one in declared.volumes if one != declared.databases[0]):
+        hint = "mount the project's files read-only, and keep other data in another service"
+        yield f"would not copy {others}, which group {name} also writes to", hint
+    elif job.type is not JobType.SERVICE or group.one_shot or group.driver != DriverName.DOCKER:
+        yield f"needs a service that runs in a container, which {name} is not", "use an interval"
+    elif group.docker.network_mode:
+        yield f"cannot reach group {name}, which has a network mode", "remove network_mode"
+    elif unsafe := _UNSAFE_OPTION.search(" ".join(group.command)):
+        yield f"cannot keep every commit with {unsafe[0]}", f"remove it from the command of {name}"
 
 
 def _check_interval(declared: DeclaredSet, errors: Errors) -> None:

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
@@ -15,13 +17,14 @@ from cube.model.standby_rules import (
     FAILOVER_AFTER_MS_MIN,
     INTERVAL_MS_MAX,
     MAX_LOSS_MS_MAX,
+    POSTGRES_FAILOVER_AFTER_MS,
 )
 from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.units import format_duration
 
 VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
 VOLUMES_MAX = 256
-OFF = "off"
+OFF, POSTGRES = "off", "postgres"
 # All jobs share the repository and their node's time for backups, so no job may use up either.
 BACKUP_MS_MIN = 15 * 60_000
 PAUSE_MS_MAX = 10 * 60_000
@@ -65,6 +68,26 @@ class _Interval(Duration):
 
     def describe(self) -> str:
         return f"{super().describe()}, or `{OFF}`"
+
+
+class _Standby(_Interval):
+    """An interval or "postgres", which the model stores as `is_postgres` and the shortest interval."""
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        is_postgres = table.raw(name) == POSTGRES
+        return INTERVAL_MS_MIN if is_postgres else super().read(table, name, default)
+
+    def render(self, value: Any) -> object:
+        if not isinstance(value, VolumeOptions):
+            return super().render(value)
+        return POSTGRES if value.is_postgres else super().render(value.standby_ms)
+
+    def schema(self) -> Schema:
+        schema = super().schema()
+        return schema | {"pattern": f"^{POSTGRES}$|{schema['pattern']}"}
+
+    def describe(self) -> str:
+        return f"{super().describe()}, or `{POSTGRES}`"
 
 
 def _keep_tree(options: VolumeOptions) -> dict[str, int]:
@@ -124,9 +147,11 @@ VOLUME = Section(
     Key(
         "standby",
         field="standby_ms",
-        type=_Interval(INTERVAL_MS_MIN),
+        inline=True,
+        type=_Standby(INTERVAL_MS_MIN),
         help="The time between copies to another host, from which the volume can be failed over. "
-        f"At most {format_duration(INTERVAL_MS_MAX)}.",
+        f"At most {format_duration(INTERVAL_MS_MAX)}. With `postgres`, PostgreSQL replicates every "
+        "commit, and the volume fails over by itself without losing any.",
         example='"1m"',
         default_note="the cluster's `volume_standby`",
     ),
@@ -143,10 +168,12 @@ VOLUME = Section(
     Key(
         "failover_after",
         field="failover_after_ms",
-        type=Duration(FAILOVER_AFTER_MS_MIN),
-        applies=lambda options: options.max_loss_ms,
+        type=Duration(POSTGRES_FAILOVER_AFTER_MS),
+        applies=lambda options: options.is_automatic,
         help="How long the volume's node must be silent before an automatic failover. At most "
-        f"{format_duration(FAILOVER_AFTER_MS_MAX)}.",
+        f"{format_duration(FAILOVER_AFTER_MS_MAX)}, and with `max_loss` at least "
+        f"{format_duration(FAILOVER_AFTER_MS_MIN)}. For `postgres`, the default is "
+        f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}.",
         needs='max_loss = "5m"',
     ),
     defaults=VolumeOptions(),
@@ -187,10 +214,23 @@ def _options(table: Table) -> VolumeOptions:
     for key, limit_ms in _LIMITS_MS.items():
         if (VOLUME.keys[key].value_in(options) or 0) > limit_ms:
             table.error(key, f"must be at most {format_duration(limit_ms)}")
-    if table.has("failover_after") and not table.has("max_loss"):
+    if table.raw("standby") == POSTGRES:
+        options = _for_postgres(table, options)
+    elif options.failover_after_ms < FAILOVER_AFTER_MS_MIN:
+        table.error("failover_after", f"must be at least {format_duration(FAILOVER_AFTER_MS_MIN)}")
+    elif table.has("failover_after") and not table.has("max_loss"):
         hint = "without max_loss, Cube fails over only when you run cube volume failover"
         table.error("failover_after", "requires max_loss", hint)
     if options.before and not options.before[0]:
         table.error("before", "must begin with a program")
     table.close(_SYNONYMS)
     return options
+
+
+def _for_postgres(table: Table, options: VolumeOptions) -> VolumeOptions:
+    if options.max_loss_ms:
+        problem = f'conflicts with standby = "{POSTGRES}", which loses no commit'
+        table.error("max_loss", problem, "leave it out")
+    is_set = table.has("failover_after")
+    after_ms = options.failover_after_ms if is_set else POSTGRES_FAILOVER_AFTER_MS
+    return replace(options, is_postgres=True, failover_after_ms=after_ms, max_loss_ms=0)

@@ -285,6 +285,8 @@ class OneOff(msgspec.Struct, frozen=True):
     """The mark of a job that runs a one-off command. See cube.model.one_offs."""
 
     is_attached: bool  # the task runs only while a client is connected to it
+    # For the task of a streaming standby, the Docker volume that it mounts (see storage.streams).
+    standby_volume: str = ""
 
 
 class Forgotten(msgspec.Struct, frozen=True):

@@ -43,6 +43,8 @@ class SetLeases(msgspec.Struct, frozen=True):
 
 def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
     node_id = volume_set.node_id
+    if (copy := usable_copy(state, volume_set)) is not None and copy.in_sync:
+        return SetLeases()  # the old database cannot acknowledge a commit without its standby
     if not is_gone(state, node_id) and state.storage.missing(node_id, volume_set.names):
         return SetLeases()  # the node stops its tasks, and their replacements wait for that
     waits = [
@@ -100,7 +102,7 @@ def lacks_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy | No
     node = state.nodes.get(node_id)
     if node is None or node.shutdown is None:
         return False
-    return copy is None or not node.shutdown.is_complete_copy(copy.at_ms)
+    return copy is None or not (copy.in_sync or node.shutdown.is_complete_copy(copy.at_ms))
 
 
 def is_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy) -> bool:
@@ -138,7 +140,7 @@ def failover_obstacle(
     if copy is None or copy.node_id != request.target:
         target = state.name_of_node(request.target)
         return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
-    if request.is_automatic and unacknowledged_failover(state, volume_set):
+    if request.is_automatic and not copy.in_sync and unacknowledged_failover(state, volume_set):
         return "an earlier failover has not been acknowledged"
     if len(state.storage.failovers) >= FAILOVERS_MAX:
         return "too many earlier failovers have not been acknowledged"

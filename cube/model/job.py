@@ -555,6 +555,12 @@ class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     standby_ms: int | None = None
     max_loss_ms: int = 0  # fail over automatically if at most this much is lost; 0 means never
     failover_after_ms: int = 120_000  # how long the node must be silent for an automatic failover
+    is_postgres: bool = False  # PostgreSQL's own replication keeps the standby (see cube.postgres)
+
+    @property
+    def is_automatic(self) -> bool:
+        """Return True if the volume may fail over without anybody's consent."""
+        return bool(self.max_loss_ms) or self.is_postgres
 
 
 class JobSpec(msgspec.Struct, frozen=True, weakref=True):

@@ -16,7 +16,9 @@ def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node
     A `before` command can only run on the set's own node.
     """
     standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
-    if standby is None or standby.copy is None or before_commands(state, volume_set):
+    if standby is None or standby.copy is None or standby.stream:
+        return volume_set.node_id
+    if before_commands(state, volume_set):
         return volume_set.node_id
     node = state.nodes.get(standby.target)
     late_ms = MISSED_ROUNDS_MAX * (options_of_set(state, volume_set).standby_ms or 0)

@@ -14,6 +14,8 @@ from cube.model.storage.volumes import volumes_of
 INTERVAL_MS_MAX = 24 * 3_600_000
 MAX_LOSS_MS_MAX = 7 * 24 * 3_600_000
 FAILOVER_AFTER_MS_MIN, FAILOVER_AFTER_MS_MAX = 10_000, 24 * 3_600_000
+POSTGRES_FAILOVER_AFTER_MS = 5_000  # the default and the minimum; nothing is lost by failing over
+POSTGRES_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
 
 
 class DeclaredSet(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,6 +31,11 @@ class DeclaredSet(msgspec.Struct, frozen=True, kw_only=True):
     def automatic(self) -> dict[str, VolumeOptions]:
         """Return the volumes that have `max_loss`."""
         return {name: one for name, one in self.volumes.items() if one.max_loss_ms}
+
+    @property
+    def databases(self) -> list[str]:
+        """Return the volumes that have `standby = "postgres"`."""
+        return [name for name, one in self.volumes.items() if one.is_postgres]
 
     @property
     def requested(self) -> list[str]:

@@ -136,11 +136,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_lost_health: bool = False  # whether the task has ever stopped being healthy
     next_image: NextImage | None = None  # see cube.model.next_images
     listening: tuple[str, ...] = ()  # names of the ports seen open; see cube.model.listening
+    is_standby: bool = False  # this one-off runs a database's standby (see storage.streams)
 
     @property
     def name(self) -> str:
         if self.one_off:
-            return f"{self.job}.{self.group}.run{self.one_off}"
+            return (
+                f"{self.job}.{self.group}.{'standby' if self.is_standby else 'run'}{self.one_off}"
+            )
         return task_name(self.job, self.group, self.slot)
 
     @property

@@ -50,7 +50,7 @@ def anonymous_volumes_of(state: ClusterState, task: Task) -> list[Volume]:
     """
     job = state.jobs.get(task.job_id)
     by_slot = job and _anonymous_by_slot(state.volumes).get((job.volumes_id, task.group))
-    if job is None or not by_slot or (group := job.group_of(task)) is None:
+    if job is None or not by_slot or task.is_standby or (group := job.group_of(task)) is None:
         return []
     # An earlier job of this name may have left several slots' volumes on the node. The lowest wins.
     by_target = {
@@ -76,8 +76,11 @@ def _anonymous_by_slot(
 
 
 def mounted_by(state: ClusterState, task: Task) -> tuple[str, ...]:
-    """Return the names of all of the task's volumes, including the anonymous ones."""
-    group = state.group_of(task)
+    """Return the names of all of the task's volumes, including the anonymous ones.
+
+    A standby's task has none, because it mounts only the standby's copy.
+    """
+    group = None if task.is_standby else state.group_of(task)
     declared = () if group is None else volumes_of(group)
     return (*declared, *(record.name for record in anonymous_volumes_of(state, task)))
 
@@ -249,6 +252,10 @@ def _runs_to_completion(state: ClusterState, task: Task) -> bool:
 
 def launch_copies(state: ClusterState, task: Task) -> dict[str, LaunchCopy]:
     """Return the Docker volumes to mount, except for those that the engine may simply create."""
+    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    if job and group and job.one_off and job.one_off.standby_volume:
+        copy = LaunchCopy(job.one_off.standby_volume, must_exist=True, expected=Contents.EMPTY)
+        return dict.fromkeys(volumes_of(group), copy)
     targets = {record.name: record.target for record in anonymous_volumes_of(state, task)}
     copies = {}
     for name in mounted_by(state, task):

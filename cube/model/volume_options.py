@@ -36,6 +36,8 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     is_agreed = all(any(options.max_loss_ms for options in of_job) for of_job in by_job)
     if not (standby_ms and is_agreed):
         automatic = [DEFAULT_OPTIONS]
+    streamed = [options for options in every if options.is_postgres and standby_ms]
+    automatic = streamed or automatic
     backed_up = [options for options in every if options.backup_ms] or every
     return VolumeOptions(
         backup_ms=min(options.backup_ms for options in backed_up),
@@ -47,6 +49,7 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
         standby_ms=standby_ms,
         max_loss_ms=min(options.max_loss_ms for options in automatic),
         failover_after_ms=max(options.failover_after_ms for options in automatic),
+        is_postgres=bool(streamed),
     )
 
 

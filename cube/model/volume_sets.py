@@ -185,7 +185,7 @@ def _tasks_by_use(state: ClusterState, node_id: NodeId) -> dict[str | SlotKey, l
     by_use: dict[str | SlotKey, list[TaskId]] = {}
     for task in state.tasks_of_node(node_id):
         job = state.jobs.get(task.job_id)
-        if task.released or job is None:
+        if task.released or task.is_standby or job is None:
             continue
         by_use.setdefault((job.volumes_id, task.group, task.slot), []).append(task.id)
         for name in mounted_by(state, task):
@@ -288,7 +288,7 @@ def may_freeze(state: ClusterState, task: Task) -> bool:
     uses: list[str | SlotKey] = [(job.volumes_id, task.group, task.slot), *mounted_by(state, task)]
     sets = {found.names[0]: found for use in uses if (found := index.by_use(task.node_id).get(use))}
     return any(
-        name in backed_up or storage.standby_of(task.node_id, name)
+        name in backed_up or ((one := storage.standby_of(task.node_id, name)) and not one.stream)
         for volume_set in sets.values()
         for name in volume_set.names
     )

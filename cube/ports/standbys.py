@@ -6,6 +6,8 @@ from typing import Protocol
 
 import msgspec
 
+from cube.model.storage.standbys import Standby
+
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """The figures of a successful round. `size_bytes` is 0 if the volumes hold nothing."""
@@ -36,4 +38,19 @@ class StandbyTransfer(Protocol):
 
     async def close(self) -> None:
         """Release the connection, the helper containers and the source's staging copy."""
+        ...
+
+
+class Promoter(Protocol):
+    """The streaming standbys of this node, as moves and failovers need them.
+
+    Both methods raise only VolumeFailed.
+    """
+
+    async def would_lose_tables(self, standby: Standby) -> bool:
+        """Return True if the database has unlogged tables, which a promotion empties."""
+        ...
+
+    async def promote(self, standby: Standby) -> None:
+        """Make the standby's copy ready for an ordinary task. The operation must be HOLDING."""
         ...

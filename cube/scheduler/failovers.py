@@ -49,6 +49,7 @@ class Blocker(enum.StrEnum):
     IN_PROGRESS = "in_progress"  # the id of the failover that has already started
     NO_MAX_LOSS = "no_max_loss"
     NO_COPY = "no_copy"  # no standby copy has all of the set's volumes
+    NOT_IN_SYNC = "not_in_sync"  # the database has acknowledged commits without its standby
     NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
     NOT_NEEDED = "not_needed"  # the set's jobs are stopped or scaled down
     NO_LEASE = "no_lease"  # the name of the task that could still be running
@@ -83,17 +84,19 @@ def failover_outlook(
     standby = storage.standby_of(volume_set.node_id, volume_set.names[0])
     if standby is not None and (running := storage.failover_of(standby)):
         return Outlook(Blocker.IN_PROGRESS, running.id)
-    if not options.max_loss_ms:
+    if not options.is_automatic:
         return Outlook(Blocker.NO_MAX_LOSS)
     if standby is None or (copy := usable_copy(state, volume_set)) is None:
         return Outlook(Blocker.NO_COPY)
+    if options.is_postgres and not copy.in_sync:
+        return Outlook(Blocker.NOT_IN_SYNC)
     if (node := state.nodes.get(volume_set.node_id)) is None:
         return Outlook(Blocker.NODE_REMOVED)
     if all(job.stopped for job, _, _ in slots_in_use(state, volume_set)):
         return Outlook(Blocker.NOT_NEEDED)
     if (leases := leases_of_set(state, volume_set)).unleased:
         return Outlook(Blocker.NO_LEASE, leases.unleased)
-    if earlier := unacknowledged_failover(state, volume_set):
+    if not copy.in_sync and (earlier := unacknowledged_failover(state, volume_set)):
         return Outlook(Blocker.UNACKNOWLEDGED, earlier.id)
     if lacks_last_copy(state, node.id, copy):
         return Outlook(Blocker.SHUT_DOWN)
@@ -107,7 +110,8 @@ def failover_outlook(
         due_ms = given_up_ms + wait_ms
         if not tasks_of_set(state, volume_set):  # otherwise the node has waited for its engine
             due_ms = max(due_ms, node.engine_down_at_ms + GIVE_UP_MS)
-    if node.shutdown is None and min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
+    is_complete = copy.in_sync or node.shutdown is not None
+    if not is_complete and min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
         return Outlook(Blocker.TOO_OLD)
     if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
         return Outlook(Blocker.GAVE_UP)

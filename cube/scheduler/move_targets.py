@@ -89,6 +89,8 @@ def best_target(
     """
     slots = list(slots_in_use(state, volume_set))
     copy = usable_copy(state, volume_set)
+    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    has_data = standby.target if standby and standby.stream else copy and copy.node_id
     crowds = [one for job, name, _ in slots for one in peers.crowding(state, job, name)]
 
     def cost(node: Node) -> tuple[int, list[int], bool, int, float, str]:
@@ -101,7 +103,7 @@ def best_target(
             score.share(used.cpu_milli, capacity.cpu_milli),
             score.share(used.memory_bytes, capacity.memory_bytes),
         )
-        lacks_copy = copy is None or copy.node_id != node.id
+        lacks_copy = node.id != has_data
         crowd = [one[node.id] for one in crowds]
         return avoid.count(node.id), crowd, lacks_copy, points, utilisation, node.name
 

@@ -75,7 +75,7 @@ def reconcile_one_off(draft: WorkDraft, tasks: Sequence[Task], *, is_attached: b
             else:
                 draft.wake(due_ms)
         elif task.live and node is not None and node.drain_deadline_ms is not None:
-            if node.drain_deadline_ms <= draft.now_ms:
+            if node.drain_deadline_ms <= draft.now_ms or task.is_standby:  # a standby never ends
                 draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
             else:
                 draft.wake(node.drain_deadline_ms)

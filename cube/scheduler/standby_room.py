@@ -2,8 +2,8 @@
 
 Only one host is expected to die at a time, so a node keeps the most that the sets of any one other
 host need. Every task avoids that room if it can. If it fits nowhere else, it may take the room,
-and `cube status` then reports the standby. The exception is a set with `max_loss`, whose room is
-*firm*: see `Room.firm`.
+and `cube status` then reports the standby. The exception is a set that fails over by itself, whose
+room is *firm*: see `Room.firm`.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Room:
             self._firm[is_new, priority] = _by_node(
                 one
                 for one in claims
-                if options_of_set(self._state, one.volume_set).max_loss_ms
+                if options_of_set(self._state, one.volume_set).is_automatic
                 and any(
                     job.spec.priority >= priority
                     for job in jobs_of_set(self._state, one.volume_set)

@@ -12,8 +12,10 @@ from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
+from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
 from cube.model.storage.standbys import (
     MISSED_ROUNDS_MAX,
@@ -22,6 +24,7 @@ from cube.model.storage.standbys import (
     EndStandby,
     Standby,
 )
+from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.model.volume_claims import everywhere_claims
 from cube.model.volume_options import has_options, options_of_set
 from cube.model.volume_sets import VolumeSet, sets_on, standby_limit
@@ -71,6 +74,8 @@ def _changes(
         if target is None or _is_being_replaced(state, volume_set):
             continue
         is_assigned = standby and (standby.target, standby.names) == (target.id, volume_set.names)
+        if standby and bool(standby.stream) != options_of_set(state, volume_set).is_postgres:
+            is_assigned = False
         if not is_assigned and not standby_limit(state, volume_set):
             yield AssignStandby(
                 id=id_from_seed(seed), source=node_id, target=target.id, names=volume_set.names
@@ -85,6 +90,8 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     """
     standby = _standby_of(state, volume_set)
     present = None if standby is None else state.nodes.get(standby.target)
+    if old_home := _rewindable(state, volume_set, standby, now_ms):
+        return old_home
     worse: set[NodeId] = set()
     if standby is not None and present and _is_good(state, volume_set, standby, present, now_ms):
         # Peers may have arrived on the node since it was chosen.
@@ -101,6 +108,22 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
     }
     state = with_siblings(state, volume_set, is_kept=False)
     return best_target(state, volume_set, now_ms, excluded=excluded) or present
+
+
+def _rewindable(
+    state: ClusterState, volume_set: VolumeSet, standby: Standby | None, now_ms: int
+) -> Node | None:
+    """Return an earlier home whose copy can be rewound, unless the standby is further along."""
+    if not options_of_set(state, volume_set).is_postgres:
+        return None
+    if standby is not None and standby.stream is not None:
+        is_reused = not standby.stream.copy_id.startswith(standby.id)
+        if (standby.has_own_copy or is_reused) and not is_gone(state, standby.target):
+            return None
+    data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
+    nodes = (state.nodes.get(node_id) for node_id in reusable_copies(state.storage, data))
+    usable = (one for one in nodes if one and not move_obstacles(state, volume_set, one, now_ms))
+    return next(usable, None)
 
 
 def _as_crowded(state: ClusterState, volume_set: VolumeSet, target: Node) -> set[NodeId]:
@@ -121,7 +144,15 @@ def _standby_of(state: ClusterState, volume_set: VolumeSet) -> Standby | None:
 def _is_good(
     state: ClusterState, volume_set: VolumeSet, standby: Standby, target: Node, now_ms: int
 ) -> bool:
-    if target.status is not NodeStatus.READY and now_ms - target.status_at_ms >= REPLACE_AFTER_MS:
+    if (stream := standby.stream) is not None:
+        is_away = target.status is not NodeStatus.READY or target.drain_deadline_ms is not None
+        is_failing = standby.failures >= MISSED_ROUNDS_MAX and not stream.refusal
+        if is_away or is_failing:  # a host that is being rebooted is back before a new copy is made
+            since_ms = target.status_at_ms if standby.in_sync else stream.since_ms
+            since_ms = max(since_ms, standby.assigned_at_ms)
+            is_recent = now_ms - since_ms < STREAM_REPLACE_AFTER_MS
+            return is_recent or (standby.in_sync and target.status is NodeStatus.READY)
+    elif target.status is not NodeStatus.READY and now_ms - target.status_at_ms >= REPLACE_AFTER_MS:
         return False
     source = state.nodes.get(volume_set.node_id)
     failure = None if source is not None and source.engine_down_at_ms else standby.failure

@@ -36,6 +36,7 @@ from cube.model.storage.standbys import (
     FenceFailover,
     RecordStandbyRound,
 )
+from cube.model.storage.streams import RecordStream, ReleaseCommits, StartStandbyTask, StreamCommand
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
 from cube.statemachine.actors import announce, announce_leader
@@ -66,6 +67,7 @@ from cube.statemachine.handlers import (
     standby_options,
     standbys,
     stored,
+    streams,
     tasks,
     timekeeping,
     trust,
@@ -156,6 +158,7 @@ _ClusterCommand = (
     | AssignStandby
     | EndStandby
     | RecordStandbyRound
+    | StreamCommand
     | FenceFailover
     | AcknowledgeFailover
     | LeaseAddress
@@ -258,6 +261,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return repositories.change(draft, body)
         case AssignStandby() | EndStandby() | RecordStandbyRound():
             return standbys.change(draft, body)
+        case RecordStream() | ReleaseCommits() | StartStandbyTask():
+            return streams.change(draft, body)
         case FenceFailover() | AcknowledgeFailover():
             return failovers.change(draft, body)
         case LeaseAddress():

@@ -30,10 +30,16 @@ BEFORE_TIMEOUT_MS = 3_600_000
 ROUND_TIMEOUT_S = 1_800.0  # how long a backup waits for the standby's round
 
 Execute = Callable[[Task, tuple[str, ...], int], Awaitable[ExecResult]]
+# Copies a volume's database without a freeze, or yields None if it cannot.
+BaseBackup = Callable[[str], contextlib.AbstractAsyncContextManager[StagedCopy | None]]
 
 
 async def back_up(
-    operation: RunningOperation, repository: BackupRepository, staging: Staging, execute: Execute
+    operation: RunningOperation,
+    repository: BackupRepository,
+    staging: Staging,
+    execute: Execute,
+    base_backup: BaseBackup | None = None,
 ) -> BackupRecord:
     """Store a point-in-time copy of the operation's volumes in the repository."""
     await repository.ensure()  # check the repository before freezing any task
@@ -43,7 +49,13 @@ async def back_up(
     state, volume_set = operation.state, _set_of(operation)
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
     options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
-    async with staging.copy(volumes, tasks, options.pause_max_ms) as copy:
+    async with contextlib.AsyncExitStack() as stack:
+        copy = None
+        if base_backup is not None and options.is_postgres and len(volumes) == 1:
+            copy = await stack.enter_async_context(base_backup(volume_set.named_volumes[0]))
+        if copy is None:
+            frozen = staging.copy(volumes, tasks, options.pause_max_ms)
+            copy = await stack.enter_async_context(frozen)
         if missing := operation.state.storage.missing(volume_set.node_id, volumes):
             raise VolumeFailed(FailureCode.NO_DATA, missing[0])
         return await _upload(state, volume_set, copy, repository, operation.report)

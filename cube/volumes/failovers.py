@@ -7,6 +7,7 @@ from collections.abc import Callable
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import usable_copy
 from cube.model.storage.operations import FailureCode, engine_name
+from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.moves import PullImage, check_target, find_set, pull_images
 from cube.volumes.operation_loop import RunningOperation
@@ -15,10 +16,17 @@ from cube.volumes.operation_loop import RunningOperation
 class FailoverRunner:
     """The runner that makes sure that the tasks can start here, before any writes are given up.
 
-    It changes no data, so it can begin again after a restart. `disk` may raise VolumeFailed.
+    It can begin again after a restart. `disk` may raise VolumeFailed.
     """
 
-    def __init__(self, *, disk: Callable[[], VolumeDisk], pull_image: PullImage) -> None:
+    def __init__(
+        self,
+        *,
+        disk: Callable[[], VolumeDisk],
+        pull_image: PullImage,
+        promoter: Callable[[], Promoter] | None = None,
+    ) -> None:
+        self._promoter = promoter
         self._disk = disk
         self._pull_image = pull_image
 
@@ -28,6 +36,11 @@ class FailoverRunner:
         await pull_images(self._pull_image, operation.state, volume_set)
         await operation.wait_until_fenced()
         await self._check(operation)  # the wait may have taken minutes
+        request = operation.request
+        standby = operation.state.storage.standby_of(request.source, request.names[0])
+        # A copy from before the last assignment may be that of a streaming standby.
+        if self._promoter and standby and (standby.stream or not standby.has_own_copy):
+            await self._promoter().promote(standby)
 
     async def _check(self, operation: RunningOperation) -> None:
         present = await self._disk().names()

@@ -6,12 +6,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.failovers import usable_copy
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
+from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -20,10 +22,11 @@ from cube.model.storage.operations import (
     VolumeFailure,
     engine_name,
 )
-from cube.model.storage.standbys import StandbyCopy
+from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.task import Task
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 from cube.ports.clock import Clock
+from cube.ports.standbys import Promoter
 from cube.ports.volumes import VolumeDisk, VolumeTransfer
 from cube.scheduler.move_targets import move_obstacles, running_batch_task
 from cube.scheduler.peer_moves import awaited_turn
@@ -32,6 +35,7 @@ from cube.volumes.operation_loop import RunningOperation, StepProposer
 
 PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
 HOLD_CHECK_INTERVAL_S = 1.0
+JOIN_TIMEOUT_S = 120.0  # how long a move waits for a streaming standby on its target
 
 # A function that makes a task's image available on this node, and may return its digest. It
 # raises DriverFailed.
@@ -53,7 +57,9 @@ class MoveRunner:
         transfer: Callable[[StartVolumeOperation], VolumeTransfer],
         pull_image: PullImage,
         clock: Clock,
+        promoter: Callable[[], Promoter] | None = None,
     ) -> None:
+        self._promoter = promoter
         self._clock = clock
         self._disk = disk
         self._transfer = transfer
@@ -62,6 +68,8 @@ class MoveRunner:
     async def __call__(self, operation: RunningOperation) -> None:
         request = operation.request
         volume_set = _checked_set(operation.state, request)
+        if self._promoter is not None and await self._swap(operation, self._promoter):
+            return
         disk, transfer = self._disk(), self._transfer(request)
         await _check_space(disk, transfer)
         await pull_images(self._pull_image, operation.state, volume_set)
@@ -79,6 +87,40 @@ class MoveRunner:
         _checked_set(operation.state, request)  # copying may have taken hours
         await operation.hold()
         await transfer.copy_final(operation.report)
+
+    async def _swap(self, operation: RunningOperation, promoter: Callable[[], Promoter]) -> bool:
+        """Promote this node's streaming standby instead of copying. Return False if it cannot."""
+        request = operation.request
+
+        def here(state: ClusterState) -> Standby | None:
+            found = state.storage.standby_of(request.source, request.names[0])
+            return found if found and found.stream and found.target == request.target else None
+
+        def is_decided(state: ClusterState) -> bool:
+            found = here(state)
+            is_running = database_task(state, request.source, request.names[0]) is not None
+            return (
+                not (found and found.stream and is_running)
+                or found.in_sync
+                or bool(found.stream.refusal)
+            )
+
+        await within(JOIN_TIMEOUT_S, operation.wait_until(is_decided))
+        standby = here(operation.state)
+        if standby is None or not standby.in_sync or await promoter().would_lose_tables(standby):
+            return False
+        await pull_images(self._pull_image, operation.state, find_set(operation.state, request))
+        while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
+            await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+        await operation.hold(is_swap=True)
+        # A server that stops cleanly sends the standby even the commits that did not wait for it.
+        await operation.wait_until(
+            lambda state: moves.have_stopped(state, find_set(state, request))
+        )
+        await promoter().promote(here(operation.state) or standby)
+        if await promoter().would_lose_tables(standby):
+            raise VolumeFailed(FailureCode.JOB_CHANGED)  # the next attempt copies the volume
+        return True
 
     def _must_wait(self, operation: RunningOperation) -> bool:
         """Return True if a peer has failed or begun to move since a drain started this move."""

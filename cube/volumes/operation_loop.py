@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 from cube.cluster.proposer import Propose
-from cube.cluster.state_feed import States
+from cube.cluster.state_feed import States, until
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
@@ -73,11 +73,14 @@ class RunningOperation:
     def report(self, progress: CopyProgress) -> None:
         self.progress = progress
 
-    async def hold(self) -> None:
+    async def hold(self, *, is_swap: bool = False) -> None:
         """Advance a move to HOLDING. Raise VolumeFailed if the move has failed instead."""
-        body = AdvanceVolumeOperation(self.request.id, OperationStep.HOLDING)
+        body = AdvanceVolumeOperation(self.request.id, OperationStep.HOLDING, is_swap=is_swap)
         if not await self._steps.advance(body):
             raise VolumeFailed(FailureCode.CANCELLED)
+
+    async def wait_until(self, is_true: Callable[[ClusterState], bool]) -> None:
+        await until(self._states, is_true)
 
     async def wait_until_fenced(self) -> None:
         """Wait until the leader has advanced a failover to HOLDING. The loop cancels a failed one."""

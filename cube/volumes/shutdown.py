@@ -89,6 +89,7 @@ class OrderlyShutdown:
                 and one.failures < failures.get(one.id, 0) + FAILED_ROUNDS_MAX
                 and not is_gone(state, one.target)
                 and copied_set(state, one)
+                and not one.stream  # it cannot catch up with a database that has stopped
                 for one in self._standbys(state)
             )
 

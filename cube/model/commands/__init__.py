@@ -110,6 +110,7 @@ from cube.model.storage.standbys import (
     FenceFailover,
     RecordStandbyRound,
 )
+from cube.model.storage.streams import RecordStream, ReleaseCommits, StartStandbyTask
 from cube.model.storage.volumes import RelocateVolume
 
 __all__ = [
@@ -214,6 +215,9 @@ Body = (
     | AssignStandby
     | EndStandby
     | RecordStandbyRound
+    | RecordStream
+    | ReleaseCommits
+    | StartStandbyTask
     | FenceFailover
     | AcknowledgeFailover
     | ClaimRepository

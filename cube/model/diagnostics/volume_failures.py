@@ -107,6 +107,28 @@ _TEXTS = {
         "the repository failed: {detail}",
         "check volume_repository in cube cluster settings, and the secret backup/credentials",
     ),
+    FailureCode.NOT_POSTGRES: (
+        "Cube cannot use PostgreSQL in the volume's container: {detail}",
+        "use an image that is based on the official one, or set standby to an interval",
+    ),
+    FailureCode.POSTGRES_TOO_OLD: (
+        "PostgreSQL {detail} is older than version 13",
+        "upgrade the database, or set standby to an interval",
+    ),
+    FailureCode.UNSAFE_SETTING: (
+        "a standby cannot keep every commit of a database with {detail}",
+        "use PostgreSQL's default, and let Cube add a line to pg_hba.conf",
+    ),
+    FailureCode.DATA_OUTSIDE: (
+        "the standby would not get {detail}",
+        "keep the whole data directory in volume {name} and nothing else, or set standby to an "
+        "interval",
+    ),
+    FailureCode.OTHER_DATABASE: (
+        "the server is running a new database, and the standby still has the earlier one",
+        "go back to the earlier image or PGDATA; to discard that copy, turn standby off and on",
+    ),
+    FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
 }
 # The texts that differ for a standby's round, which involves two nodes and is repeated anyway.
 _ROUND_TEXTS = {

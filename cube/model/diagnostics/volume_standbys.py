@@ -220,6 +220,8 @@ def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:
 def describe_loss(failover: Failover) -> str:
     """Describe the writes that a failover gave up, and where they may still be."""
     source, since = failover.source_name, format_time(failover.good_until_ms)
+    if failover.is_lossless:
+        return "no acknowledged commit was lost, because the standby was in sync"
     if 0 < failover.stopped_by_ms < failover.good_until_ms:
         return f"nothing was lost, because {source} sent a last copy when it shut down at {since}"
     if failover.stopped_by_ms:

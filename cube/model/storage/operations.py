@@ -116,6 +116,13 @@ class FailureCode(enum.StrEnum):
     REPOSITORY = "repository"  # the output of restic
     BAD_ARCHIVE = "bad_archive"  # the output of tar, or nothing if the archive is truncated
     UPLOAD_BROKEN = "upload_broken"
+    # The rest are for `standby = "postgres"`.
+    NOT_POSTGRES = "not_postgres"  # the output of the shell or of psql
+    POSTGRES_TOO_OLD = "postgres_too_old"  # the major version
+    UNSAFE_SETTING = "unsafe_setting"  # the setting, as NAME=VALUE
+    DATA_OUTSIDE = "data_outside"  # a path with data that the standby would not get
+    OTHER_DATABASE = "other_database"  # no detail; the standby has a copy of another database
+    REPLICATION = "replication"  # the output of one of PostgreSQL's programs
 
 
 class VolumeFailure(msgspec.Struct, frozen=True):
@@ -168,6 +175,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `missing_since_ms`: when the node found less than that, or 0 if the data is there.
     - `may_be_empty`: True if a task has been seen to empty the volume and carry on, like a spool.
     - `is_unchanged`: True if it holds only a project's files (see cube.model.unchanged_files).
+    - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     """
 
     node_id: NodeId
@@ -183,6 +191,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     missing_since_ms: int = 0
     may_be_empty: bool = False
     is_unchanged: bool = False
+    is_replicated: bool = False
 
     @property
     def engine_name(self) -> str:
@@ -288,6 +297,8 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     # For a failover at HOLDING or later; see the fields of standbys.Failover.
     last_seen_ms: int = 0
     stopped_by_ms: int = 0
+    # From HOLDING on, True if a move or failover promotes a standby that has every commit.
+    is_lossless: bool = False
 
     @property
     def id(self) -> str:
@@ -314,12 +325,15 @@ class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
 
     The COPYING step hands a backup from the standby's node back to the volumes' own node. Unlike a
     failure, it does no harm if it is repeated after that node has taken over.
+
+    With `is_swap`, the HOLDING step makes a move promote its target's standby instead of copying.
     """
 
     id: str
     step: OperationStep
     failure: VolumeFailure | None = None
     backup: BackupRecord | None = None
+    is_swap: bool = False
 
 
 class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):

@@ -4,6 +4,8 @@ A *standby* is a copy of a volume set on another node, which is refreshed in *ro
 two Docker volumes for each volume of the set. One holds the last good copy. A round writes only to
 the other, the *spare*, and a single log entry then swaps their roles. A broken round therefore
 never harms the last good copy.
+
+A standby with a `stream` has one Docker volume and no rounds. See cube.model.storage.streams.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import msgspec
 
 from cube.model.ids import NodeId
 from cube.model.storage.operations import VolumeFailure, engine_name
+from cube.model.storage.streams import Stream
 
 STANDBYS_MAX = 1_000
 OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
@@ -33,6 +36,7 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A complete, flushed copy of the volumes `names`. It has every write made before `at_ms`.
 
     The state machine sets `names`. After a job has added a volume, they are only a part of the set.
+    While `in_sync` is True, it also has every commit that the database has acknowledged since.
     """
 
     node_id: NodeId
@@ -42,6 +46,7 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
     sent_bytes: int = 0
     freeze_ms: int = 0
     names: tuple[str, ...] = ()
+    in_sync: bool = False
 
 
 class Standby(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,22 +79,28 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     salvage_id: str = ""
     missing_image: str = ""
     image_differs: bool = False
+    stream: Stream | None = None
 
     @property
-    def copy_ids(self) -> tuple[str, str]:
-        """Return the suffixes of the two Docker volumes that `target` has for each volume."""
-        return f"{self.id}-a", f"{self.id}-b"
+    def copy_ids(self) -> tuple[str, ...]:
+        """Return the suffixes of the Docker volumes that `target` has for each volume."""
+        return (self.stream.copy_id,) if self.stream else (f"{self.id}-a", f"{self.id}-b")
+
+    @property
+    def in_sync(self) -> bool:
+        return self.copy is not None and self.copy.in_sync
 
     @property
     def spare_id(self) -> str:
         """Return the suffix of the Docker volumes that the next round writes to."""
-        first, second = self.copy_ids
+        first, second = self.copy_ids[0], self.copy_ids[-1]
         return second if self.copy is not None and self.copy.copy_id == first else first
 
     @property
     def has_own_copy(self) -> bool:
         """Return True if a round has succeeded since the standby was assigned to `target`."""
-        return self.copy is not None and self.copy.copy_id in self.copy_ids
+        copy = self.copy
+        return copy is not None and copy.node_id == self.target and copy.copy_id in self.copy_ids
 
     def docker_volumes(self) -> list[tuple[NodeId, str, str]]:
         """Return the node, volume name and copy id of each Docker volume that the standby may have."""
@@ -117,7 +128,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     `id` is the operation's id. `last_seen_ms` is no earlier than the old node's last heartbeat.
     `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease
     or the node had been removed. `series` has the VolumeData.series of each volume, or "" once
-    that volume has been deleted.
+    that volume has been deleted. `is_lossless` means that the copy had every acknowledged commit.
     """
 
     id: str
@@ -133,6 +144,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     is_automatic: bool = False
     is_acknowledged: bool = False
     series: tuple[str, ...] = ()
+    is_lossless: bool = False
 
 
 class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assign"):

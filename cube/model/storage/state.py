@@ -84,6 +84,14 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
                 return operation
         return None
 
+    def promotion_of(self, node_id: NodeId, name: str) -> VolumeOperation | None:
+        """Return the active failover or swap that relies on the volume's standby staying as it is."""
+        for one in self.active():
+            is_promotion = one.is_lossless or one.request.kind is OperationKind.FAILOVER
+            if is_promotion and one.request.source == node_id and name in one.request.names:
+                return one
+        return None
+
     def differs_only_in_standbys(self, other: Storage) -> bool:
         """Return True if the other records are the same objects, as they are after most rounds."""
         return self is other or all(

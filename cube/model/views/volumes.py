@@ -56,6 +56,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     outlook: str = ""
     keeps_quorum: bool = True
+    in_sync: bool = False
 
 
 class FailoverView(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,7 +19,8 @@ def acknowledge(draft: Draft, failover: Failover) -> None:
         if one.id not in dropped
     )
     draft.storage = msgspec.structs.replace(draft.storage, failovers=kept)
-    announce(draft, "volume_failover_acknowledged", ", ".join(failover.names))
+    if not failover.is_lossless:
+        announce(draft, "volume_failover_acknowledged", ", ".join(failover.names))
 
 
 def detach_volume(draft: Draft, name: str, series: str) -> None:

@@ -54,11 +54,13 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     shutdown = state.nodes[request.source].shutdown if request.source in state.nodes else None
     if shutdown is not None and copy is not None and shutdown.is_complete_copy(copy.at_ms):
         last_seen_ms, stopped_by_ms = copy.at_ms, shutdown.stopped_by_ms
-    if request.is_automatic and not _is_allowed(state, volume_set, last_seen_ms, stopped_by_ms):
+    is_lossless = copy is not None and copy.in_sync
+    is_allowed = is_lossless or _is_allowed(state, volume_set, last_seen_ms, stopped_by_ms)
+    if request.is_automatic and not is_allowed:
         fail(draft, operation, VolumeFailure(FailureCode.NEEDS_CONSENT))
         return Done()
     fenced = msgspec.structs.replace(
-        operation, last_seen_ms=last_seen_ms, stopped_by_ms=stopped_by_ms
+        operation, last_seen_ms=last_seen_ms, stopped_by_ms=stopped_by_ms, is_lossless=is_lossless
     )
     set_step(draft, fenced, OperationStep.HOLDING)
     return Done()

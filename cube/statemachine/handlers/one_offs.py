@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
+
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
-from cube.model.job import GroupSpec
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.levels import TOKENS_LEVEL
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
@@ -68,6 +70,20 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         platforms=newest.platforms,
         format=newest.format,
     )
+    child = _add(draft, body, job, version, OneOff(body.is_attached))
+    return RunStarted(child.id, child.name, child.run)
+
+
+def start_standby(
+    draft: Draft, body: c.StartOneOff, job: Job, entry: JobVersion, spec: JobSpec, volume: str
+) -> None:
+    """Place the task of a streaming standby. It mounts the Docker volume `volume`."""
+    uses = {key: entry.uses[key] for key in stored.uses_of(draft, spec) if key in entry.uses}
+    version = msgspec.structs.replace(entry, spec=spec, actor=draft.actor, uses=uses)
+    _add(draft, body, job, version, OneOff(is_attached=False, standby_volume=volume))
+
+
+def _add(draft: Draft, body: c.StartOneOff, job: Job, version: JobVersion, mark: OneOff) -> Job:
     child = Job(
         id=one_off_id(job.id, draft.index),
         name=job.name,
@@ -75,11 +91,11 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         created_at_ms=draft.now_ms,
         parent=job.id,
         run=draft.index,  # never reused, so a name cannot come to mean a later command
-        one_off=OneOff(body.is_attached),
+        one_off=mark,
     )
     draft.put_job(child, "")
-    _place(draft, child, node, body)
-    return RunStarted(child.id, child.name, child.run)
+    _place(draft, child, draft.base.nodes[body.node_id], body)
+    return child
 
 
 def _take_volumes(draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff) -> Rejected | None:
@@ -102,7 +118,8 @@ def _take_volumes(draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff)
 
 def _make_room(draft: Draft, job: Job) -> Rejected | None:
     """Delete the oldest finished one-offs, or return a rejection if too many are running."""
-    known = one_offs_of(draft.base.jobs.values(), job.id)
+    children = one_offs_of(draft.base.jobs.values(), job.id)
+    known = [one for one in children if not (one.one_off and one.one_off.standby_volume)]
     finished = [one for one in known if all(task.ended for task in draft.tasks_of_job(one.id))]
     if len(known) - len(finished) >= ONE_OFFS_ACTIVE_MAX:
         return Rejected(
@@ -137,6 +154,7 @@ def _place(draft: Draft, child: Job, node: Node, body: c.StartOneOff) -> None:
         state_at_ms=draft.now_ms,
         history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1),),
         one_off=child.run,
+        is_standby=bool(child.one_off and child.one_off.standby_volume),
     )
     draft.hold(task, draft.reserved(node.id))
     draft.add_tasks(child.id, [task])

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.standby_rules import (
+    POSTGRES_NODES_MIN,
     groups_needing_lease,
     has_two_hosts,
     standby_sets,
@@ -37,6 +39,17 @@ def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None
             "cluster"
         )
         return Rejected(RejectReason.REFUSED, f"volumes.{name}.max_loss: {problem}")
+    databases = _databases(spec) - (set() if job is None else _databases(job.spec))
+    nodes = (
+        sum(node.status is not NodeStatus.LEFT for node in draft.every_node()) if databases else 0
+    )
+    if databases and nodes < POSTGRES_NODES_MIN:
+        return Rejected(
+            RejectReason.REFUSED,
+            f"volumes.{min(databases)}.standby: postgres needs {POSTGRES_NODES_MIN} nodes, so that "
+            f"a quorum survives the loss of one, but the cluster has {nodes}; add a host with "
+            "`cube host add`",
+        )
     added = _requested(spec) - (set() if job is None else _requested(job.spec))
     if added and not has_two_hosts(draft.every_node()):
         return Rejected(RejectReason.REFUSED, f"volumes.{min(added)}.standby: {_ONE_HOST}")
@@ -61,6 +74,10 @@ def setting_refusal(state: ClusterState, standby_ms: int) -> Rejected | None:
                 "max_loss",
             )
     return None
+
+
+def _databases(spec: JobSpec) -> set[str]:
+    return {name for name, options in spec.volumes.items() if options.is_postgres}
 
 
 def _requested(spec: JobSpec) -> set[str]:

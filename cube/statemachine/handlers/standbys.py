@@ -15,6 +15,7 @@ from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     ID_PATTERN,
@@ -34,10 +35,13 @@ from cube.model.storage.standbys import (
     Standby,
     StandbyCopy,
 )
+from cube.model.storage.streams import Stream
+from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_of, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.volume_copies import set_aside
+from cube.statemachine.handlers import runs
+from cube.statemachine.handlers.volume_copies import put_data, set_aside
 
 
 def change(draft: Draft, body: AssignStandby | EndStandby | RecordStandbyRound) -> Outcome:
@@ -59,7 +63,8 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         is_replaced = old.source == body.source and not names.isdisjoint(old.names)
         others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
         if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
-            copies.append(part.copy)
+            # Commits wait for the old standby only until the home has heard of the new one.
+            copies.append(out_of_sync(part.copy, draft.now_ms))
     standby = Standby(
         id=body.id,
         source=body.source,
@@ -72,9 +77,54 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         # Copies of sets that have been joined are of different instants, so only one can be kept.
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
+    volume_set = set_of(draft.base, body.source, body.names[0])
+    if volume_set is not None and options_of_set(draft.base, volume_set).is_postgres:
+        standby = _streaming(draft, standby, draft.storage.standby_of(body.source, body.names[0]))
     _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
     return Done()
+
+
+def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
+    """Return the copy as it is once commits no longer wait for it."""
+    changed = msgspec.structs.replace(copy, in_sync=False, at_ms=max(copy.at_ms, good_until_ms))
+    return changed if copy.in_sync else copy
+
+
+def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
+    """Return the new standby with a stream, which starts from its node's old copy if it may."""
+    name, stream = standby.names[0], Stream(copy_id=f"{standby.id}-a", since_ms=draft.now_ms)
+    if earlier is not None and earlier.stream is not None and not earlier.in_sync:
+        stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
+    if earlier is not None and earlier.stream is not None and standby.copy is not None:
+        stream = msgspec.structs.replace(stream, database=earlier.stream.database)
+    data = draft.storage.data_of(standby.source, name)
+    put_data(draft, msgspec.structs.replace(data, is_replicated=True))
+    if (old := reusable_copies(draft.storage, data).get(standby.target)) is not None:
+        others = tuple(one for one in draft.storage.set_aside if one is not old)
+        draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
+        since_ms = min(stream.since_ms, old.at_ms)
+        stream = msgspec.structs.replace(stream, copy_id=old.copy_id, since_ms=since_ms)
+    return msgspec.structs.replace(standby, stream=stream)
+
+
+def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:
+    """Make a move's source the standby of its target, which has just promoted its own."""
+    standby = Standby(
+        id=request.id,
+        source=request.target,
+        target=request.source,
+        names=request.names,
+        source_copy_ids=(draft.storage.data_of(request.target, request.names[0]).copy_id,),
+        assigned_at_ms=draft.now_ms,
+    )
+    standby = _streaming(draft, standby, None)
+    _store(draft, [*draft.storage.standbys, standby])
+    _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(request.source)}")
+
+
+def replace_standby(draft: Draft, before: Standby, after: Standby) -> None:
+    _store(draft, [after if one is before else one for one in draft.storage.standbys])
 
 
 def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
@@ -87,6 +137,8 @@ def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
     volume_set = set_of(draft.base, body.source, body.names[0])
     if volume_set is None or not body.names == volume_set.names == volume_set.named_volumes:
         return Rejected(RejectReason.REFUSED, "a standby must have exactly the volumes of one set")
+    if draft.storage.promotion_of(body.source, body.names[0]):
+        return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     if problem := standby_limit(draft.base, volume_set):
         return Rejected(RejectReason.LIMIT, problem)
     storage = draft.storage
@@ -112,6 +164,8 @@ def _refusal_without_source(draft: Draft, source: NodeId) -> Rejected | None:
 def _end(draft: Draft, standby: Standby) -> Outcome:
     if rejection := _refusal_without_source(draft, standby.source):
         return rejection
+    if standby.stream and draft.storage.promotion_of(standby.source, standby.names[0]):
+        return Rejected(RejectReason.REFUSED, "the standby is being promoted")
     _remove(draft, standby, keeps_copy=bool(draft.storage.missing(standby.source, standby.names)))
     return Done()
 
@@ -177,6 +231,8 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
     copy = body.copy
     if body.age_ms < 0 or (copy is not None and body.failure is not None):
         return Rejected(RejectReason.INVALID, "a round has a copy and its age, or a failure")
+    if standby.stream is not None:
+        return Rejected(RejectReason.REFUSED, "a streaming standby has no rounds")
     if body.round != standby.round + 1:
         return Rejected(RejectReason.REFUSED, f"the next round is {standby.round + 1}")
     if copy is not None and (copy.node_id, copy.copy_id) != (standby.target, standby.spare_id):
@@ -210,7 +266,7 @@ def _without_copies(standby: Standby, deleted: Collection[str]) -> Standby:
     return msgspec.structs.replace(
         standby,
         copy=msgspec.structs.replace(copy, names=names) if names else None,
-        salvage_id=standby.spare_id if standby.has_own_copy else "",
+        salvage_id=standby.spare_id if standby.has_own_copy and not standby.stream else "",
     )
 
 
@@ -287,7 +343,10 @@ def _on_remaining_nodes(draft: Draft, standby: Standby | None) -> Standby | None
     copy = standby.copy if standby.copy and draft.node(standby.copy.node_id) else None
     if draft.node(standby.target) is not None:
         return msgspec.structs.replace(standby, copy=copy)
-    return None if copy is None else msgspec.structs.replace(standby, target=copy.node_id)
+    if copy is None:
+        return None
+    stream = standby.stream and msgspec.structs.replace(standby.stream, copy_id=copy.copy_id)
+    return msgspec.structs.replace(standby, target=copy.node_id, stream=stream)
 
 
 def _docker_volumes(standbys: Iterable[Standby]) -> list[DiscardedCopy]:
@@ -312,6 +371,14 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
     draft.storage = msgspec.structs.replace(
         storage, standbys=tuple(standbys), discarded=discarded[-DISCARDED_MAX:]
     )
+    kept = {one.stream.task_id for one in standbys if one.stream}
+    for one in storage.standbys:
+        if (
+            one.stream
+            and one.stream.task_id not in kept
+            and (task := draft.task(one.stream.task_id))
+        ):
+            runs.forget(draft, task.job_id)
 
 
 def _announce(draft: Draft, standby: Standby, what: str, detail: str = "") -> None:

@@ -39,6 +39,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored, StoredVersion
+from cube.model.storage.streams import Stream
 from cube.model.storage.volumes import Volume
 from cube.model.task import HistoryEntry, NextImage, Task
 from cube.model.units import format_duration
@@ -90,14 +91,18 @@ UPPER_BOUNDS: dict[type, tuple[str, ...]] = {
 }
 # Fields that promise that a copy has all earlier writes. They always move back, because the search
 # for the jump is a guess, and a copy must never look newer than it is.
-LOWER_BOUNDS: dict[type, tuple[str, ...]] = {Failover: ("good_until_ms",), StandbyCopy: ("at_ms",)}
+LOWER_BOUNDS: dict[type, tuple[str, ...]] = {
+    Failover: ("good_until_ms",),
+    StandbyCopy: ("at_ms",),
+    Stream: ("since_ms",),
+}
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron", "forgotten"),
     JoinTokenRecord: ("awaited",),
     Repository: ("images",),
-    Standby: ("copy",),
+    Standby: ("copy", "stream"),
     Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),
     Stored: ("versions",),
     Task: ("history", "next_image"),

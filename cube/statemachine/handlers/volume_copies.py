@@ -95,6 +95,12 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
         or (data.must_exist and draft.node(data.node_id) is not None)
     }
     hidden = {(copy.node_id, copy.name) for copy in aside if copy.engine_name == copy.name}
+    hidden |= {
+        (node_id, name)
+        for standby in storage.standbys
+        for node_id, name, copy_id in standby.docker_volumes()
+        if not copy_id
+    }
     series = {(data.series, data.name) for data in in_use.values()}
     mounted = everywhere_claims(draft.base)
 

@@ -59,7 +59,8 @@ from cube.model.volume_sets import (
 )
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.standbys import count_failed_failover
+from cube.statemachine.handlers.failover_records import acknowledge
+from cube.statemachine.handlers.standbys import count_failed_failover, swap_roles
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     drop_backups,
@@ -342,9 +343,11 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     elif request.kind is OperationKind.BACKUP:
         _record_backup(draft, request, backup=body.backup)
         set_step(draft, operation, OperationStep.DONE)
-    elif failure := late_failure(draft.base, request):
+    elif failure := late_failure(draft.base, request) or _swap_failure(draft.base, operation, body):
         fail(draft, operation, failure)
     else:
+        if body.is_swap:
+            operation = msgspec.structs.replace(operation, is_lossless=True)
         if body.step is OperationStep.DONE:
             _switch(draft, operation)
             if body.backup is not None and not request.as_name:
@@ -352,6 +355,18 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
         set_step(draft, operation, body.step)
     prune_copies(draft)
     return Done()
+
+
+def _swap_failure(
+    state: ClusterState, operation: VolumeOperation, body: AdvanceVolumeOperation
+) -> VolumeFailure | None:
+    """Return a failure if the operation counts on a standby that is not in sync on its target."""
+    request = operation.request
+    standby = state.storage.standby_of(request.source, request.names[0])
+    is_ready = standby is not None and standby.in_sync and standby.target == request.target
+    if (body.is_swap or operation.is_lossless) and not is_ready:
+        return VolumeFailure(FailureCode.REPLICATION, "the standby is not in sync")
+    return None
 
 
 def _hand_back(draft: Draft, operation: VolumeOperation) -> None:
@@ -367,6 +382,8 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
         return False
     if body.step is OperationStep.FAILED:
         return True
+    if body.is_swap and (kind, body.step) != (OperationKind.MOVE, OperationStep.HOLDING):
+        return False
     has_backup = body.backup is not None
     if kind is not OperationKind.RESTORE and (kind is OperationKind.BACKUP) != has_backup:
         return False
@@ -426,11 +443,12 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
     volume_set = _set_of_request(draft.base, request)
     assert volume_set is not None, "checked by late_failure"
     copy_id = request.id
-    if request.kind is OperationKind.FAILOVER:
+    if request.kind is OperationKind.FAILOVER or operation.is_lossless:
         copy = usable_copy(draft.base, volume_set)
-        assert copy is not None, "checked by late_failure"
+        assert copy is not None, "checked by late_failure and _swap_failure"
         copy_id = copy.copy_id
-        _record_failover(draft, operation, copy.at_ms)
+        if request.kind is OperationKind.FAILOVER:
+            _record_failover(draft, operation, draft.now_ms if copy.in_sync else copy.at_ms)
     earlier = draft.storage.set_aside_with(request.target, request.set_aside)
     for name in request.names:
         if name in earlier:
@@ -441,6 +459,8 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
     replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
+    if operation.is_lossless and request.kind is OperationKind.MOVE:
+        swap_roles(draft, request)
 
 
 def replace_tasks(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
@@ -472,9 +492,12 @@ def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: in
         last_seen_ms=operation.last_seen_ms,
         stopped_by_ms=operation.stopped_by_ms,
         is_automatic=request.is_automatic,
+        is_lossless=operation.is_lossless,
     )
     failovers = (*draft.storage.failovers, failover)
     draft.storage = msgspec.structs.replace(draft.storage, failovers=failovers)
+    if failover.is_lossless:
+        acknowledge(draft, failover)  # there is no loss for anybody to see
 
 
 def revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:

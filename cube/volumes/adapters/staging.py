@@ -192,6 +192,12 @@ class EngineStaging:
             yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=freeze_ms)
 
     @contextlib.asynccontextmanager
+    async def empty(self, name: str) -> AsyncIterator[str]:
+        """Yield an empty Docker volume for a copy of `name`, which is deleted when the block ends."""
+        async with self._temporary({name: name}) as (_, copies):
+            yield copies[name]
+
+    @contextlib.asynccontextmanager
     async def open(self, volumes: Mapping[str, str]) -> AsyncIterator[Stage]:
         """Yield an empty stage, which is deleted when the block ends.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
+from cube.model.lifecycle import TaskState
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import StartVolumeOperation
-from cube.model.volume_sets import set_of, tasks_of_set
+from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 
 # The target must have this much space to spare, because volumes grow during a move.
 SPARE_PERCENT = 10
@@ -57,3 +58,9 @@ def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
 def app_of_volume(state: ClusterState, name: str) -> str:
     """Return the application that owns the volume, for its Docker label, or "" if none does."""
     return owner_of(state.apps, NameKind.VOLUME.of(name))
+
+
+def have_stopped(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set's node has reported that none of its tasks is running."""
+    running = (TaskState.STARTING, TaskState.RUNNING, TaskState.STOPPING)
+    return not any(task.state in running for task in tasks_of_set(state, volume_set))

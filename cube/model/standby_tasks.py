@@ -1,0 +1,94 @@
+"""Find the tasks and copies that belong to a streaming standby. See cube.model.storage.streams."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.ids import NodeId
+from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions
+from cube.model.lifecycle import TaskState
+from cube.model.one_offs import one_off_spec
+from cube.model.storage.operations import ADOPTED, OperationKind, SetAsideCopy, VolumeData
+from cube.model.storage.standbys import Standby
+from cube.model.storage.state import Storage
+from cube.model.storage.streams import LOG_PIPE, RUN_DIRECTORY
+from cube.model.task import Task
+from cube.model.volume_contents import anonymous_volumes_of
+from cube.model.volume_sets import set_of, tasks_of_set
+
+RUN_DIRECTORY_BYTES = 1 << 20
+# The image's entrypoint never runs, because it would create a new database in an empty copy. The
+# target's agent starts the server instead, which then outlives that agent.
+_MAIN = f"mkfifo {LOG_PIPE} && exec cat 0<>{LOG_PIPE}"
+
+
+def standby_spec(spec: JobSpec, name: str, owner: str) -> JobSpec:
+    """Return the spec of the task that runs a standby of the group `name`, as `UID:GID`."""
+    spec = one_off_spec(spec, name, (), ("sh", "-c", _MAIN))
+    group = spec.groups[name]
+    run = MountSpec(MountType.TMPFS, RUN_DIRECTORY, size_bytes=RUN_DIRECTORY_BYTES, mode=0o1777)
+    group = replace(
+        group,
+        user=owner,
+        mounts=(*group.mounts, run),
+        docker=replace(group.docker, init=True),
+        stop_signal="SIGKILL",  # everything that the standby has confirmed is on its disk
+        time_limit_ms=0,
+    )
+    return replace(spec, groups={name: group})
+
+
+def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | None:
+    """Return the task that runs the volume's database, unless it is stopping or about to."""
+    volume_set = set_of(state, node_id, name)
+    node = state.nodes.get(node_id)
+    if volume_set is None or node is None or node.shutdown is not None:
+        return None
+    if name in state.storage.held_names(node_id):
+        return None
+    tasks = [task for task in tasks_of_set(state, volume_set) if not task.one_off]
+    own = [task for task in tasks if asks_for_stream(state.jobs.get(task.job_id), name)]
+    return next(filter(_is_running, own or tasks), None)
+
+
+def asks_for_stream(job: Job | None, name: str) -> bool:
+    """Return True if the job sets `standby = "postgres"` for the volume. Others may only mount it."""
+    return job is not None and job.spec.volumes.get(name, VolumeOptions()).is_postgres
+
+
+def mount_point(state: ClusterState, task: Task, name: str) -> str:
+    """Return the path at which the task mounts the whole volume, or else the volume's name."""
+    group = state.group_of(task)
+    mounts = () if group is None else group.mounts
+    paths = [one.target for one in mounts if one.source == name and not one.subpath]
+    paths += [one.target for one in anonymous_volumes_of(state, task) if one.name == name]
+    return paths[0] if paths else name
+
+
+def standby_task(state: ClusterState, standby: Standby) -> Task | None:
+    """Return the streaming standby's task if it is running."""
+    task = state.tasks.get(standby.stream.task_id) if standby.stream else None
+    return task if task and task.node_id == standby.target and _is_running(task) else None
+
+
+def _is_running(task: Task) -> bool:
+    return task.live and task.state is TaskState.RUNNING and task.restart_after < task.attempt
+
+
+def reusable_copies(storage: Storage, data: VolumeData) -> dict[NodeId, SetAsideCopy]:
+    """Return the volume's old copies that a standby may overwrite, by node.
+
+    These hold nothing that the current copy lacks: it took over from them by a move or a lossless
+    failover. A volume that Cube has only adopted is never changed.
+    """
+    lossless = {(one.source, one.at_ms) for one in storage.failovers if one.is_lossless}
+    own = [one for one in storage.set_aside if (one.name, one.series) == (data.name, data.series)]
+    found: dict[NodeId, SetAsideCopy] = {}
+    for copy in own:
+        is_failover = copy.replaced_by is OperationKind.FAILOVER
+        if not (copy.expires or (is_failover and (copy.node_id, copy.at_ms) in lossless)):
+            found = {}  # since the earlier copies were set aside, the data has been replaced
+        elif copy.node_id != data.node_id and not copy.copy_id.startswith(ADOPTED):
+            found[copy.node_id] = copy
+    return {node_id: copy for node_id, copy in found.items() if not copy.lost}

@@ -1,0 +1,106 @@
+"""The replicated records of standbys that PostgreSQL's own replication keeps up to date.
+
+Such a standby has one Docker volume, and a task on its node that mounts it. The rules that make it
+safe to fail over to are in cube.postgres.core.commits.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from cube.model.ids import NodeId, TaskId
+from cube.model.storage.operations import VolumeFailure
+
+STREAM_REPLACE_AFTER_MS = 180_000  # how long its node may be away or failing; enough for a reboot
+RUN_DIRECTORY = "/run/cube-standby"  # a tmpfs in the standby's task
+LOG_PIPE = f"{RUN_DIRECTORY}/log"  # the task prints whatever is written to this
+
+
+class Database(msgspec.Struct, frozen=True, kw_only=True):
+    """A running PostgreSQL server, as its home has found it.
+
+    `system_id` is set by initdb, and is the same in all copies. `directory` is the data directory in
+    the container, and `owner` its `UID:GID`. `version` is that of the job whose task runs the server.
+    """
+
+    system_id: str
+    directory: str
+    owner: str
+    port: int
+    version: int
+
+
+class Stream(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a Standby that only a streaming one has.
+
+    - `copy_id`: the suffix of its Docker volume, which may be one that an earlier home left behind.
+    - `since_ms`: when the standby last came into sync or, if it is not, when protection ended.
+    - `database`: None until the home has prepared the server for this standby or an earlier one.
+    - `refusal`: why the home's server cannot have a standby. Standby.failure is the target's.
+    - `fills`: how often the target has begun to rewind or seed its copy.
+    - `percent`: the progress of the seeding.
+    - `lag_bytes`: the WAL that the standby has yet to replay, which delays a failover.
+    """
+
+    copy_id: str
+    since_ms: int
+    database: Database | None = None
+    refusal: VolumeFailure | None = None
+    task_id: TaskId = TaskId("")
+    fills: int = 0
+    percent: int = 0
+    lag_bytes: int = 0
+
+
+class StreamStep(enum.StrEnum):
+    """The kinds of RecordStream. The comments describe its other fields."""
+
+    # From the home
+    PREPARED = "prepared"  # `database`
+    REFUSED = "refused"  # `failure`
+    IN_SYNC = "in_sync"  # `number` is Standby.round + 1, as read before the home began to join
+    LAGGING = "lagging"  # `number` is Stream.lag_bytes
+    # From the target
+    REFILLING = "refilling"  # `number` is Stream.fills + 1; this gives up the copy
+    SEEDING = "seeding"  # `number` is Stream.percent
+    FILLED = "filled"  # `number` is Stream.fills, and `size_bytes` the size of the copy
+    WORKING = "working"  # `failure`, or None if an earlier one is over
+
+
+class RecordStream(msgspec.Struct, frozen=True, kw_only=True, tag="stream_record"):
+    """A command to record a step of the streaming standby `id`."""
+
+    id: str
+    step: StreamStep
+    number: int = 0
+    size_bytes: int = 0
+    database: Database | None = None
+    failure: VolumeFailure | None = None
+
+
+class ReleaseCommits(msgspec.Struct, frozen=True, kw_only=True, tag="stream_release"):
+    """A home's request to let its database commit without a standby.
+
+    It is accepted only if `copy_id` is the volume's current copy, and its standby, if it has one, is
+    not being promoted. `has_waited` means that commits have waited for the standby until now.
+    `is_final` means that the database no longer has any of Cube's settings.
+    """
+
+    node_id: NodeId
+    name: str
+    copy_id: str
+    has_waited: bool = False
+    is_final: bool = False
+
+
+class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_task"):
+    """A target's command to replace the task `previous` of the standby `id`."""
+
+    id: str
+    task_id: TaskId
+    previous: TaskId
+
+
+StreamCommand = RecordStream | ReleaseCommits | StartStandbyTask

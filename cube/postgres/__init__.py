@@ -1,0 +1,1 @@
+"""Standbys and backups that use PostgreSQL's own replication. See DESIGN.md."""

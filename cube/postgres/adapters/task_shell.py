@@ -1,0 +1,94 @@
+"""Run shell scripts in a task's container."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.sessions import ExecOrder, one_line
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
+from cube.model.task import Task
+from cube.ports.driver import Driver
+from cube.ports.session import Session
+
+OUTPUT_BYTES_MAX = 1 << 20
+ERROR_BYTES_MAX = 4 << 10
+TIMEOUT_S = 60.0
+
+OnError = Callable[[bytes], Awaitable[None]]  # gets each piece of a script's standard error
+
+
+class Script:
+    """A running script. `errors` has the end of its standard error."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.errors = b""
+
+    async def chunks(self, on_error: OnError | None = None) -> AsyncIterator[bytes]:
+        """Yield the standard output until the script exits."""
+        async for piece in self.session.output():
+            if piece.stream == "stdout":
+                yield piece.data
+                continue
+            self.errors = (self.errors + piece.data)[-ERROR_BYTES_MAX:]
+            if on_error is not None:
+                await on_error(piece.data)
+
+    def failure(self, code: FailureCode = FailureCode.REPLICATION) -> VolumeFailed:
+        """Return the error for a script that has failed."""
+        if b"No space left on device" in self.errors:
+            return VolumeFailed(FailureCode.NO_SPACE)
+        lines = self.errors.decode(errors="replace").splitlines()
+        told = [line for line in lines if "error:" in line.lower() or "FATAL:" in line]
+        text = told[0] if told else " ".join(lines[-2:]) or "a command has failed"
+        return VolumeFailed(code, one_line(" ".join(text.split()), DETAIL_CHARS_MAX))
+
+
+@contextlib.asynccontextmanager
+async def limited(timeout_s: float | None) -> AsyncIterator[None]:
+    """Turn the driver's errors into VolumeFailed, and raise that too after the timeout."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except DriverFailed as error:
+        raise VolumeFailed(FailureCode.ENGINE, error.message) from error
+    except TimeoutError:
+        raise VolumeFailed(FailureCode.REPLICATION, "a command took too long") from None
+
+
+class TaskShell:
+    """The shell of one attempt of a task. All methods raise only VolumeFailed."""
+
+    def __init__(self, driver: Driver, task: Task) -> None:
+        self._driver = driver
+        self._task = task
+
+    async def start(self, text: str, *arguments: str) -> Script:
+        """Start a script, whose session the caller must close."""
+        order = ExecOrder(argv=("sh", "-c", text, "sh", *arguments))
+        async with limited(TIMEOUT_S):
+            return Script(await self._driver.open_exec(self._task.id, self._task.attempt, order))
+
+    async def run(
+        self,
+        text: str,
+        *arguments: str,
+        stdin: str = "",
+        timeout_s: float = TIMEOUT_S,
+        on_error: OnError | None = None,
+    ) -> str:
+        """Run a script that must succeed, and return its output. Cancellation kills it."""
+        script, output = await self.start(text, *arguments), b""
+        try:
+            async with limited(timeout_s):
+                await script.session.write(stdin.encode())
+                async for chunk in script.chunks(on_error):
+                    output = (output + chunk)[:OUTPUT_BYTES_MAX]
+                if await script.session.exit_code() != 0:
+                    raise script.failure()
+        finally:
+            await script.session.close()
+        return output.decode(errors="replace").strip()

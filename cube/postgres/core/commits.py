@@ -1,0 +1,140 @@
+"""Decide when a database's commits wait for its standby.
+
+Invariant: while the state says `in_sync`, the standby has flushed every acknowledged commit, and
+the primary cannot acknowledge another without it. It rests on five rules.
+
+1. Joining. The home reads the standby's round, makes commits wait for a name that only this standby
+   has, sees it listed as synchronous, and runs two checkpoints, because commits wait only once the
+   checkpointer has read the setting. It then waits until the standby has flushed all WAL, and
+   proposes IN_SYNC for the next round. Any release or refill in between has used up that round.
+2. Leaving. The home stops waiting only after *its own* ReleaseCommits has been accepted. Reading
+   "not in sync" is not enough, because an earlier IN_SYNC may be on its way. Nor is a missing
+   record, because a failover removes it too.
+3. Fencing. A failover is automatic only while `in_sync` is true, and no release is accepted during
+   one. The log therefore decides between leaving and fencing.
+4. Refilling. The target changes its copy only after its own REFILLING has been accepted.
+5. Promoting. The target stops the promoted server before any client can reach it, so a home that
+   returns can still abandon the failover.
+
+No rule depends on a clock. Time decides only when a slow standby is given up.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from cube.model.storage.standbys import Standby
+
+PREFIX = "cube_standby_"  # of the names of Cube's standbys and of their replication slots
+STALL_MS = 3_000  # how long commits wait for a standby that does not answer
+CLOSE_MS = 1_000  # a standby may join once it is at most this far behind
+REJOIN_MS = 5_000  # keeps a slow standby from stalling commits all the time
+
+
+def standby_name(standby_id: str) -> str:
+    return f"{PREFIX}{standby_id}"
+
+
+class Replication(NamedTuple):
+    """A primary's view of one standby. Positions are WAL offsets in bytes.
+
+    `flushed` is None unless the standby is connected.
+    """
+
+    waits_for: str  # the setting synchronous_standby_names
+    position: int
+    flushed: int | None = None
+    replayed: int = 0
+    is_streaming: bool = False
+    is_synchronous: bool = False
+
+
+class Step(enum.Enum):
+    WAIT = enum.auto()
+    REQUIRE = enum.auto()  # make commits wait for the standby
+    CHECKPOINT = enum.auto()  # begin the checkpoints, and call on_checkpointed() after them
+    PROPOSE_IN_SYNC = enum.auto()  # for Gate.round
+    PROPOSE_RELEASE = enum.auto()  # call on_released() if it is accepted
+    CLEAR = enum.auto()  # let commits go on without a standby
+
+
+class _Phase(enum.Enum):
+    IDLE = enum.auto()
+    REQUIRED = enum.auto()
+    CHECKPOINTING = enum.auto()
+    CHECKPOINTED = enum.auto()
+    CATCHING_UP = enum.auto()
+    RELEASED = enum.auto()
+
+
+class Gate:
+    """The home's part in the rules, for one run of a server and one standby or none.
+
+    Carry out each step before asking for the next. Times are monotonic.
+    """
+
+    def __init__(self) -> None:
+        self.round = 0  # the round of the current attempt to join
+        self._phase = _Phase.IDLE
+        self._goal = 0  # the position that a joining standby must reach
+        self._mark: tuple[int, int] | None = None  # a position that it has yet to confirm, and when
+        self._join_at_ms = 0
+
+    def next_step(
+        self, seen: Replication, standby: Standby | None, now_ms: int, *, may_join: bool
+    ) -> Step:
+        """Return what to do. `may_join` is False if the standby is known not to work."""
+        is_close, is_stalled = self._measure(seen, now_ms)
+        if self._phase is _Phase.RELEASED:
+            self._phase = _Phase.IDLE
+            return Step.CLEAR if seen.waits_for.startswith(PREFIX) else Step.WAIT
+        is_required = standby is not None and seen.waits_for == standby_name(standby.id)
+        is_wanted = standby is not None and standby.has_own_copy and may_join
+        if seen.waits_for.startswith(PREFIX) and (is_stalled or not (is_required and is_wanted)):
+            self._phase = _Phase.IDLE
+            self._join_at_ms = now_ms + (REJOIN_MS if is_stalled and is_required else 0)
+            return Step.PROPOSE_RELEASE
+        if standby is None or standby.in_sync:
+            self._phase = _Phase.IDLE
+            # Somebody else has changed the setting.
+            return Step.PROPOSE_RELEASE if standby and not is_required else Step.WAIT
+        if self._phase is _Phase.IDLE:
+            is_free = is_required or not seen.waits_for
+            if not (is_wanted and is_free and is_close and now_ms >= self._join_at_ms):
+                return Step.WAIT
+            self._phase, self.round = _Phase.REQUIRED, standby.round + 1
+            return Step.REQUIRE
+        return self._join(seen, is_required=is_required)
+
+    def _join(self, seen: Replication, *, is_required: bool) -> Step:
+        if not is_required:
+            self._phase = _Phase.IDLE
+        elif self._phase is _Phase.REQUIRED and seen.is_synchronous:
+            self._phase = _Phase.CHECKPOINTING
+            return Step.CHECKPOINT
+        elif self._phase is _Phase.CHECKPOINTED:
+            self._phase, self._goal = _Phase.CATCHING_UP, seen.position
+        if self._phase is _Phase.CATCHING_UP and (seen.flushed or -1) >= self._goal:
+            self._phase = _Phase.IDLE
+            return Step.PROPOSE_IN_SYNC
+        return Step.WAIT
+
+    def _measure(self, seen: Replication, now_ms: int) -> tuple[bool, bool]:
+        """Return whether the standby is close behind, and whether it has stalled."""
+        if self._mark is None:
+            self._mark = seen.position, now_ms
+            return False, False
+        position, at_ms = self._mark
+        if seen.flushed is None or seen.flushed < position:
+            return False, now_ms - at_ms >= STALL_MS
+        self._mark = seen.position, now_ms
+        return seen.is_streaming and now_ms - at_ms <= CLOSE_MS, False
+
+    def on_checkpointed(self) -> None:
+        """Note that the checkpoints of the last CHECKPOINT step are done. Call this between polls."""
+        if self._phase is _Phase.CHECKPOINTING:
+            self._phase = _Phase.CHECKPOINTED
+
+    def on_released(self) -> None:
+        self._phase = _Phase.RELEASED

@@ -1,0 +1,93 @@
+"""The interfaces to a database's server and to its standby. All methods may raise VolumeFailed."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from cube.postgres.core.commits import Replication
+from cube.postgres.core.reuse import OldCopy, Source
+from cube.postgres.core.servers import Server
+
+
+class Primary(Protocol):
+    """A connection to the server in a database's task. Only checkpoint() may overlap other calls."""
+
+    async def open(self) -> bool:
+        """Connect, and end any earlier agent's connection. Return False if the server is starting."""
+        ...
+
+    async def inspect(self) -> Server: ...
+
+    async def prepare(self, password: str) -> None:
+        """Let a standby log in, and limit the WAL that is kept for it. This needs no restart."""
+        ...
+
+    async def replication(self, name: str) -> Replication: ...
+
+    async def wait_for(self, name: str) -> None:
+        """Make commits wait for the standby of this name, or for none if it is empty."""
+        ...
+
+    async def checkpoint(self) -> None:
+        """Return once the checkpointer has read every earlier change of the settings."""
+        ...
+
+    async def drop_slots(self, kept: str) -> None:
+        """Drop the replication slots of Cube's standbys, except for that of `kept`."""
+        ...
+
+    async def undo_preparation(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+class Following(enum.StrEnum):
+    """The condition of a standby's copy."""
+
+    STREAMING = "streaming"
+    IDLE = "idle"  # its server runs, but receives nothing
+    STOPPED = "stopped"  # its server does not start
+    LOST = "lost"  # the primary no longer has the WAL that it needs
+    PROMOTED = "promoted"
+    EMPTY = "empty"
+
+
+class Replica(Protocol):
+    """The copy in a standby's task. Its server outlives this agent."""
+
+    async def follow(self, *, asks_primary: bool) -> Following:
+        """Start the server if necessary. With `asks_primary`, also copy the configuration files.
+
+        Without it, a server that runs counts as IDLE.
+        """
+        ...
+
+    async def reserve(self) -> Source:
+        """Stop the server, and make the primary keep its WAL from now on."""
+        ...
+
+    async def old_copy(self) -> OldCopy | None: ...
+
+    async def rewind(self) -> bool:
+        """Undo what the copy has beyond the primary's history. If this fails, it must be erased."""
+        ...
+
+    async def erase(self) -> None: ...
+
+    async def seed(
+        self, rate_bytes_per_s: int, on_percent: Callable[[int], Awaitable[None]]
+    ) -> None:
+        """Fill the erased copy from the primary. A rate of 0 means no limit."""
+        ...
+
+    async def finish_fill(self) -> None:
+        """Mark the copy as a standby's, and flush it."""
+        ...
+
+    async def has_unlogged_tables(self) -> bool: ...
+
+    async def promote(self) -> None:
+        """Replay all WAL, and leave a stopped primary that waits for nobody. This is idempotent."""
+        ...

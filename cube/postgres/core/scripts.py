@@ -1,0 +1,202 @@
+"""The shell scripts that run in a database's container and in its standby's.
+
+They use only PostgreSQL's programs and those that both BusyBox and coreutils have.
+"""
+
+from __future__ import annotations
+
+from cube.model.storage.streams import LOG_PIPE, RUN_DIRECTORY
+from cube.postgres.core.commits import PREFIX
+
+ROLE = "cube_standby"
+STARTING = 75  # the exit code while the server does not accept TCP connections yet
+UNLOGGED = "unlogged"
+
+# In the database's container
+
+# The image's entrypoint runs a temporary server without TCP, which must be left alone.
+_LOGIN = f"""
+command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
+[ -n "$PGDATA" ] || {{ echo 'the image does not set PGDATA' >&2; exit 1; }}
+{{ read -r _; read -r _; read -r _; read -r PGPORT; read -r PGHOST; read -r tcp; read -r _
+   read -r status; }} 2>/dev/null <"$PGDATA/postmaster.pid"
+[ -n "$tcp" ] && [ "$status" = ready ] || exit {STARTING}
+[ -z "$POSTGRES_USER_FILE" ] || POSTGRES_USER=$(cat "$POSTGRES_USER_FILE")
+[ -z "$POSTGRES_PASSWORD_FILE" ] || POSTGRES_PASSWORD=$(cat "$POSTGRES_PASSWORD_FILE")
+unset PGHOSTADDR PGSERVICE PGOPTIONS
+export PGPORT PGHOST PGUSER="${{POSTGRES_USER:-postgres}}" PGPASSWORD="$POSTGRES_PASSWORD"
+export PGDATABASE=postgres PGCLIENTENCODING=UTF8 LC_ALL=C
+"""
+PSQL = f'{_LOGIN}PGAPPNAME="$1" exec psql -XqAtw -v ON_ERROR_STOP=1'
+BASE_BACKUP = f"{_LOGIN}exec pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest"
+
+_HAS_RULES = f'case $(cat "$hba") in *"host replication {ROLE} "*) ;; *) false ;; esac'
+# Print the owner of the data directory $1, whether the file $3 can admit a standby, and any file in
+# the volume $2 that is outside that directory.
+LOOK = f"""
+stat -c %u:%g "$1" || exit
+hba=$3
+if {_HAS_RULES} || (: >>"$hba") 2>/dev/null; then echo yes; else echo no; fi
+for link in "$1/pg_wal" "$1"/pg_tblspc/*; do [ ! -L "$link" ] || {{ echo "$link"; exit; }}; done
+inner=$1
+while case $inner in "$2"/*) ;; *) false ;; esac; do
+    for path in "${{inner%/*}}"/*; do
+        [ "$path" = "$inner" ] || [ -L "$path" ] || [ ! -e "$path" ] && continue
+        [ -d "$path" ] && [ -z "$(ls -A "$path" 2>/dev/null)" ] || {{ echo "$path"; exit; }}
+    done
+    inner=${{inner%/*}}
+done
+"""
+ADMIT = f"""
+hba=$1
+{_HAS_RULES} || {{
+    echo
+    echo "host replication {ROLE} all scram-sha-256"
+    echo "host postgres {ROLE} all scram-sha-256"
+}} >>"$hba"
+"""
+
+# In the standby's container. The arguments are the data directory, the primary's host and port, and
+# the standby's name. The password is the first line of the input.
+
+# A copy's owner must not change, because a helper container may run this as root.
+STOP_WAITING = f"""
+stop_waiting() {{
+    [ -f "$1" ] || return 0
+    cp -p "$1" "$1.cube" || return
+    while IFS= read -r line || [ -n "$line" ]; do
+        case $line in "synchronous_standby_names = '{PREFIX}"*) ;; *) printf '%s\\n' "$line" ;; esac
+    done <"$1" >"$1.cube" && sync "$1.cube" && mv "$1.cube" "$1" && sync "${{1%/*}}"
+}}
+"""
+_OPTIONS = (
+    "-c hot_standby=off",  # a hot standby stops replaying when max_connections is raised
+    "-c fsync=on",
+    f"-c listen_addresses= -c unix_socket_directories={RUN_DIRECTORY} -c ssl=off",
+    "-c logging_collector=off -c external_pid_file=/dev/null",
+    "-c recovery_min_apply_delay=0 -c restore_command=",
+    "-c wal_retrieve_retry_interval=500 -c wal_receiver_timeout=5s",
+    "-c primary_slot_name=$name -c 'primary_conninfo=$login application_name=$name'",
+)
+_STANDBY = f"""
+set -eu
+umask 077
+run={RUN_DIRECTORY} name=$4
+unset PGPASSWORD PGHOSTADDR PGSERVICE PGOPTIONS PGAPPNAME
+export PGDATA="$1" HOME=$run
+# Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
+login="host=$2 port=$3 dbname=postgres user={ROLE} passfile=$run/password connect_timeout=3"
+login="$login options=-ctcp_user_timeout=10000"
+read -r password
+echo "*:*:*:*:$password" >$run/password.new && mv $run/password.new $run/password
+ask() {{ LC_ALL=C psql -XqAtw -F ' ' -v ON_ERROR_STOP=1 -d "$login" -c "$1"; }}
+# A pid file from another container says nothing about this one.
+runs() {{ [ -e $run/started ] && pg_ctl status >/dev/null; }}
+start() {{
+    runs && return
+    rm -f "$PGDATA/postmaster.pid"
+    : >$run/started
+    options=$(cat "$PGDATA/standby.opts")
+    case $options in *' "'*) options=\\"${{options#* \\"}} ;; *) options= ;; esac
+    pg_ctl start -s -w -t "$1" -l {LOG_PIPE} -o "$options {" ".join(_OPTIONS)}" </dev/null >&2 || runs
+}}
+# WAL does not carry these files, so the promoted server would otherwise lose later changes.
+copy_settings() {{
+    files=$(ask "select name, replace(encode(data, 'base64'), chr(10), '')
+        from pg_ls_dir('.', true, false) name, pg_read_binary_file(case
+            when name ~ '^[a-z_.]+[.]conf$' or name = 'postmaster.opts' then name end) data
+        where data is not null")
+    echo "$files" | while read -r file data; do
+        [ "$file" != postmaster.opts ] || file=standby.opts
+        [ ! -e "$PGDATA/$file" ] || [ "$(base64 <"$PGDATA/$file" | tr -d '\\n')" != "$data" ] || continue
+        echo "$data" | base64 -d >"$PGDATA/$file.cube"
+        sync "$PGDATA/$file.cube"
+        mv "$PGDATA/$file.cube" "$PGDATA/$file"
+    done
+}}
+"""
+# $5 is not empty if the primary is running.
+FOLLOW = f"""{_STANDBY}
+[ -s "$PGDATA/global/pg_control" ] || {{ echo empty; exit; }}
+[ -e "$PGDATA/standby.signal" ] || {{ echo promoted; exit; }}
+condition=idle
+start 5 || condition=stopped
+[ -n "$5" ] || {{ echo $condition; exit; }}
+copy_settings
+ask "select coalesce((select case when active then 'streaming' else '$condition' end
+    from pg_replication_slots where slot_name = '$name' and wal_status <> 'lost'), 'lost')"
+"""
+RESERVE = f"""{_STANDBY}
+ask "select system_identifier, timeline_id, (select sum(pg_database_size(oid)) from pg_database)
+    from pg_control_system(), pg_control_checkpoint()"
+! runs || pg_ctl stop -s -w -m fast
+ask "select pg_drop_replication_slot(slot_name) from pg_replication_slots
+    where slot_name = '$name'" >/dev/null
+ask "select pg_create_physical_replication_slot('$name', true)" >/dev/null
+ask "select min(substr(name, 9)) from pg_ls_dir('pg_wal', true, false) name
+    where name ~ '^[0-9A-F]{{24}}$'"
+ask "select convert_from(pg_read_binary_file('pg_wal/' || upper(lpad(to_hex(timeline_id), 8, '0'))
+    || '.history', 0, 1000000, true), 'UTF8') from pg_control_checkpoint()"
+"""
+CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
+REWIND = f"""{_STANDBY}
+rm -f "$PGDATA/postmaster.pid"
+pg_rewind -D "$PGDATA" --source-server "${{login% options=*}} options=-cjit=off" >&2
+"""
+ERASE = f"""{_STANDBY}
+mkdir -p "$PGDATA"
+rm -rf "$PGDATA"/* "$PGDATA"/.[!.]* "$PGDATA"/..?*
+chmod 700 "$PGDATA"
+"""
+# $5 is an option that limits the rate, or empty.
+SEED = f"""{_STANDBY}
+LC_ALL=C exec pg_basebackup -w -P -d "$login" -D "$PGDATA" -S "$name" -c fast --no-manifest $5
+"""
+FINISH_FILL = f"""{_STANDBY}
+copy_settings
+rm -rf "$PGDATA"/pg_replslot/*
+echo {ROLE} >"$PGDATA/standby.signal"
+sync "$PGDATA/standby.signal" "$PGDATA"
+"""
+FIND_UNLOGGED = f"""{_STANDBY}
+for file in "$PGDATA"/base/*/*_init; do [ ! -e "$file" ] || {{ echo {UNLOGGED}; break; }}; done
+"""
+# $5 is the time limit in seconds. The server replays all of its WAL before it is promoted.
+PROMOTE = f"""{_STANDBY}{STOP_WAITING}
+[ -s "$PGDATA/global/pg_control" ] || {{ echo empty; exit; }}
+if [ -e "$PGDATA/standby.signal" ]; then
+    start "$5"
+    pg_ctl promote -s -w -t "$5"
+fi
+! runs || pg_ctl stop -s -w -t "$5" -m fast
+stop_waiting "$PGDATA/postgresql.auto.conf"
+rm -f "$PGDATA/standby.opts" "$PGDATA/postmaster.pid"
+echo promoted
+"""
+
+# In a helper container, with the volume at $0
+
+# Remove what Cube has added to any database in the volume, so that it starts as a lone primary.
+DETACH = f"""{STOP_WAITING}
+find "$0" -maxdepth 4 -type f -name postgresql.auto.conf | while IFS= read -r file; do
+    data=${{file%/*}}
+    ! grep -q {PREFIX} "$file" || stop_waiting "$file" || exit
+    rm -rf "$data"/pg_replslot/{PREFIX}*
+    ! grep -qsx {ROLE} "$data/standby.signal" || rm -f "$data/standby.signal" "$data/standby.opts"
+done
+"""
+GIVE = 'chown "$1" "$0"'
+# Move the files of a base backup into the directory $1 of the volume, which belongs to $2.
+ARRANGE = """
+set -e
+cd "$0"
+if [ -n "$1" ]; then
+    mkdir .data
+    find . -mindepth 1 -maxdepth 1 ! -name .data -exec mv -t .data {} +
+    mkdir -p "$1"
+    find . -path ./.data -prune -o -exec chown "$2" {} +
+    mv -T .data "$1"
+fi
+chown "$2" "./$1"
+chmod 700 "./$1"
+"""

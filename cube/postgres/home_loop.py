@@ -1,0 +1,246 @@
+"""Prepare this node's databases for their standbys, and make their commits wait for them.
+
+The rules are in cube.postgres.core.commits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.standby_tasks import database_task, mount_point, standby_task
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.standbys import Standby
+from cube.model.storage.streams import (
+    Database,
+    RecordStream,
+    ReleaseCommits,
+    StreamCommand,
+    StreamStep,
+)
+from cube.model.task import Task
+from cube.ports.clock import Clock
+from cube.postgres.core.commits import PREFIX, Gate, Replication, Step, standby_name
+from cube.postgres.core.interface import Primary
+from cube.postgres.core.servers import refusal
+from cube.postgres.workers import Workers, is_accepted
+
+POLL_S = 0.4
+RETRY_S = 1.0
+REFUSED_RETRY_S = 10.0
+INSPECT_MS = 5_000
+STARTING_MS_MAX = 600_000  # after this, a server that has not answered is reported
+FAILURES_MAX = 3  # in a row; fewer may just be a server that is restarting
+LAG_STEP_BYTES = 64 << 20  # the replay lag is recorded in these steps, so that it rarely changes
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True)
+class HomeLoop:
+    """A loop that watches each of this node's databases that has Cube's settings or needs them.
+
+    `primary` takes a task and the path of its volume. `password` takes a standby's id.
+    """
+
+    node_id: NodeId
+    states: States
+    clock: Clock
+    propose: Propose
+    primary: Callable[[Task, str], Primary]
+    password: Callable[[str], str]
+
+    async def run(self) -> None:
+        await Workers(self.states, self._wanted, self._keep_watching).run()
+
+    def _wanted(self, state: ClusterState) -> dict[str, object]:
+        """Return the volumes to watch. An open connection would keep a server from stopping."""
+        return {
+            data.name: (data.copy_id, task.id, task.attempt, standby and standby.id)
+            for data in state.storage.data.values()
+            if data.is_replicated and data.node_id == self.node_id
+            if (task := database_task(state, self.node_id, data.name)) is not None
+            for standby in [_stream_of(state, self.node_id, data.name)]
+        }
+
+    async def _keep_watching(self, name: str) -> None:
+        began_ms, failures = self.clock.monotonic_ms(), 0
+        while task := database_task(self.states.state, self.node_id, name):
+            mounted_at = mount_point(self.states.state, task, name)
+            watch = _Watch(self, name, task, self.primary(task, mounted_at), mounted_at)
+            try:
+                if await watch.primary.open():
+                    failures = 0
+                    await watch.run()
+                elif self.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
+                    raise VolumeFailed(FailureCode.NOT_POSTGRES, "no server listens on TCP")
+            except VolumeFailed as error:
+                failures += 1
+                if failures <= FAILURES_MAX:
+                    _log.info("database_not_watched volume=%s cause=%r", name, str(error))
+                if failures >= FAILURES_MAX or watch.is_preparing:
+                    await watch.report_refusal(error.failure)
+            finally:
+                await watch.primary.close()
+            is_lasting = failures > FAILURES_MAX and not watch.standby_in_sync
+            await asyncio.sleep(REFUSED_RETRY_S if is_lasting else RETRY_S)
+
+
+class _Watch:
+    """One connection to a server, for one standby or none."""
+
+    def __init__(
+        self, loop: HomeLoop, name: str, task: Task, primary: Primary, mounted_at: str
+    ) -> None:
+        self._loop, self._name, self._task, self._mounted_at = loop, name, task, mounted_at
+        self.primary = primary
+        self.is_preparing = False
+        state = loop.states.state
+        self._copy_id = state.storage.data_of(loop.node_id, name).copy_id
+        self._standby_id = standby.id if (standby := _stream_of(state, loop.node_id, name)) else ""
+        self._gate = Gate()
+        self._refusal: VolumeFailure | None = None
+        self._password = ""  # the one that the server has been given
+
+    @property
+    def _standby(self) -> Standby | None:
+        return self._loop.states.state.storage.standby(self._standby_id)
+
+    @property
+    def standby_in_sync(self) -> bool:
+        return self._standby is not None and self._standby.in_sync
+
+    async def run(self) -> None:
+        now_ms, inspect_at_ms = self._loop.clock.monotonic_ms, 0
+        name = standby_name(self._standby_id) if self._standby_id else ""
+        checkpoints: asyncio.Task[None] | None = None
+        try:
+            while True:
+                if checkpoints is not None and checkpoints.done():
+                    checkpoints.result()
+                    checkpoints = None
+                    self._gate.on_checkpointed()
+                is_due = now_ms() >= inspect_at_ms
+                if is_due:
+                    await self._inspect()
+                    inspect_at_ms = now_ms() + INSPECT_MS
+                seen = await self.primary.replication(name)
+                step = self._gate.next_step(
+                    seen, self._standby, now_ms(), may_join=self._may_join()
+                )
+                if step is Step.CHECKPOINT:
+                    # They can take minutes, in which a standby that dies must still be noticed.
+                    await _cancel(checkpoints)
+                    checkpoints = asyncio.create_task(self.primary.checkpoint())
+                elif step is not Step.WAIT:
+                    await self._take(step, seen, name)
+                elif is_due:
+                    await self._tidy(seen, name)
+                await asyncio.sleep(POLL_S if step is Step.WAIT else POLL_S / 4)
+        finally:
+            await _cancel(checkpoints)
+
+    def _may_join(self) -> bool:
+        standby = self._standby
+        is_running = standby is not None and standby_task(self._loop.states.state, standby)
+        return bool(is_running) and self._refusal is None
+
+    async def _take(self, step: Step, seen: Replication, name: str) -> None:
+        if step is Step.REQUIRE:
+            await self.primary.wait_for(name)
+        elif step is Step.CLEAR:
+            await self.primary.wait_for("")
+        elif step is Step.PROPOSE_IN_SYNC:
+            await self._record(StreamStep.IN_SYNC, number=self._gate.round)
+        elif await self._release(has_waited=seen.waits_for == name and self._refusal is None):
+            self._gate.on_released()
+
+    async def _inspect(self) -> None:
+        """Check the server's settings, and prepare it for the standby if they are safe."""
+        if (standby := self._standby) is None or (stream := standby.stream) is None:
+            return
+        server = await self.primary.inspect()
+        self._refusal = refusal(server, self._mounted_at)
+        if len(standby.names) > 1:
+            others = (name for name in standby.names if name != self._name)
+            where = mount_point(self._loop.states.state, self._task, next(others))
+            self._refusal = VolumeFailure(FailureCode.DATA_OUTSIDE, where)
+        elif standby.copy and stream.database and stream.database.system_id != server.system_id:
+            self._refusal = VolumeFailure(FailureCode.OTHER_DATABASE)
+        if self._refusal is not None:
+            await self.report_refusal(self._refusal)
+            return
+        if (password := self._loop.password(standby.id)) != self._password:
+            self.is_preparing = True
+            await self.primary.prepare(password)
+            self._password, self.is_preparing = password, False
+        task = self._loop.states.state.tasks.get(self._task.id, self._task)
+        database = Database(
+            system_id=server.system_id,
+            directory=server.directory,
+            owner=server.owner,
+            port=int(server.settings["port"]),
+            version=task.version,
+        )
+        if (stream.database, stream.refusal) != (database, None):
+            await self._propose(
+                RecordStream(id=standby.id, step=StreamStep.PREPARED, database=database)
+            )
+
+    async def report_refusal(self, failure: VolumeFailure) -> None:
+        standby = self._standby
+        if standby is not None and standby.stream and standby.stream.refusal != failure:
+            await self._propose(
+                RecordStream(id=standby.id, step=StreamStep.REFUSED, failure=failure)
+            )
+
+    async def _tidy(self, seen: Replication, name: str) -> None:
+        """Remove what earlier standbys have left in the server, and record the replay lag."""
+        if seen.waits_for.startswith(PREFIX) and seen.waits_for != name:
+            return
+        await self.primary.drop_slots(name)
+        if not name:
+            await self.primary.undo_preparation()
+            await self._release(is_final=True)
+        elif (standby := self._standby) and standby.in_sync and standby.stream and seen.flushed:
+            lag_bytes = max(0, seen.flushed - seen.replayed) // LAG_STEP_BYTES * LAG_STEP_BYTES
+            if lag_bytes != standby.stream.lag_bytes:
+                await self._record(StreamStep.LAGGING, number=lag_bytes)
+
+    async def _release(self, *, has_waited: bool = False, is_final: bool = False) -> bool:
+        return await self._propose(
+            ReleaseCommits(
+                node_id=self._loop.node_id,
+                name=self._name,
+                copy_id=self._copy_id,
+                has_waited=has_waited,
+                is_final=is_final,
+            )
+        )
+
+    async def _record(self, step: StreamStep, *, number: int) -> None:
+        await self._propose(RecordStream(id=self._standby_id, step=step, number=number))
+
+    async def _propose(self, body: StreamCommand) -> bool:
+        return await is_accepted(self._loop.propose, self._loop.node_id, body)
+
+
+def _stream_of(state: ClusterState, node_id: NodeId, name: str) -> Standby | None:
+    standby = state.storage.standby_of(node_id, name)
+    return standby if standby is not None and standby.stream is not None else None
+
+
+async def _cancel(task: asyncio.Task[None] | None) -> None:
+    if task is not None:
+        task.cancel()
+        await asyncio.wait([task])
+        with contextlib.suppress(asyncio.CancelledError, VolumeFailed):
+            task.result()

@@ -1,0 +1,67 @@
+"""Keep one asyncio task running for each piece of work that the state asks for."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Hashable, Mapping
+
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.ids import NodeId
+from cube.model.outcome import Done
+from cube.model.storage.streams import StreamCommand
+
+STOPPING_POLL_S = 0.1
+
+_log = logging.getLogger(__name__)
+
+
+class Workers:
+    """The tasks that run `work`, one for each key that `wanted` returns.
+
+    A task starts over when its key's value changes, but never before the earlier one has ended.
+    """
+
+    def __init__(
+        self,
+        states: States,
+        wanted: Callable[[ClusterState], Mapping[str, Hashable]],
+        work: Callable[[str], Coroutine[None, None, None]],
+    ) -> None:
+        self._states, self._wanted, self._work = states, wanted, work
+        self._running: dict[str, tuple[Hashable, asyncio.Task[None]]] = {}
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                state = self._states.state
+                wanted, is_stopping = self._wanted(state), False
+                for key, (value, task) in list(self._running.items()):
+                    if task.done():
+                        del self._running[key]
+                    elif task.cancelling() or key not in wanted or wanted[key] != value:
+                        is_stopping = bool(task.cancelling()) or task.cancel()
+                for key in wanted.keys() - self._running.keys():
+                    self._running[key] = wanted[key], group.create_task(self._work(key))
+                if is_stopping:
+                    await within(STOPPING_POLL_S, self._states.changed(state.index))
+                else:
+                    await self._states.changed(state.index)
+
+    async def wait_until_ended(self, key: str) -> None:
+        """Wait for a task that the state no longer asks for."""
+        if key in self._running:
+            await asyncio.wait([self._running[key][1]])
+
+
+async def is_accepted(propose: Propose, node_id: NodeId, body: StreamCommand) -> bool:
+    """Propose the command, and return True if it is known to have been accepted."""
+    try:
+        return isinstance((await propose(body, actor=f"node:{node_id}")).outcome, Done)
+    except (Unavailable, OutcomeUnknown) as error:
+        _log.debug("stream_step_unrecorded cause=%s", error)
+        return False

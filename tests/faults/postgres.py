@@ -1,0 +1,179 @@
+"""A PostgreSQL job with a streaming standby on three hosts, and a client that keeps a ledger."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import select
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from tests.application.base_images import POSTGRES, import_image
+from tests.application.team import Team
+from tests.e2e.harness import Json, wait_for
+from tests.faults.cluster import Agent
+from tests.faults.networked import networked
+from tests.support.programs import require
+
+T = TypeVar("T")
+
+VOLUME, PORT = "bank_db", 5432
+TIMEOUT_S = 180
+REPLY_TIMEOUT_S = 20
+COMPOSE = """
+name: bank
+services:
+  db:
+    image: {image}
+    command: postgres {options}
+    environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: secret}}
+    ports: ["5432:5432"]
+    volumes: ["db:{path}"]
+    x-cube: {{update: {{min_healthy: 1s}}}}
+volumes:
+  db:
+    x-cube: {{standby: {standby}}}
+"""
+
+
+@dataclass
+class Bank:
+    """The job `bank`. Its commands and its client use the host `team.command_host`."""
+
+    team: Team
+    image: str = POSTGRES
+    path: str = "/var/lib/postgresql/data"
+    acknowledged: dict[int, float] = field(default_factory=dict)  # monotonic times, by number
+    _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+
+    def deploy(self, standby: str = "postgres", options: str = "", code: int = 0) -> str:
+        text = COMPOSE.format(image=self.image, path=self.path, standby=standby, options=options)
+        (self.team.checkout / "compose.yaml").write_text(text)
+        return self.team.cube("run", "--yes", "compose.yaml", code=code)
+
+    def _psql(self, *arguments: str) -> subprocess.Popen[bytes]:
+        network = self.team.cluster.network
+        login = f"host={network.address(self.team.command_host)} user=bank connect_timeout=2"
+        with network.outside():
+            return subprocess.Popen(
+                ["psql", "-XqAt", "-v", "ON_ERROR_STOP=1", login, *arguments],
+                env=os.environ | {"PGPASSWORD": "secret"},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                bufsize=0,
+            )
+
+    def sql(self, *statements: str) -> str:
+        """Run statements as a client outside the cluster, as soon as the database answers."""
+
+        def attempt() -> list[str]:
+            with self._psql(*(f"--command={one}" for one in statements)) as psql:
+                try:
+                    output = psql.communicate(timeout=TIMEOUT_S)[0]
+                finally:
+                    psql.kill()
+            return [output.decode().strip()] if psql.returncode == 0 else []
+
+        return self.wait(f"the database runs {statements}", attempt)[0]
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Keep inserting numbers, and record those whose commit is acknowledged."""
+        self.sql("create table if not exists ledger (n bigint primary key)")
+        stopping = threading.Event()
+        thread = threading.Thread(target=self._write, args=[stopping])
+        thread.start()
+        try:
+            self.wait_for_commit()
+            yield
+        finally:
+            stopping.set()
+            thread.join()
+
+    def _write(self, stopping: threading.Event) -> None:
+        while not stopping.wait(0.2):
+            with contextlib.suppress(BrokenPipeError), self._psql() as psql:
+                assert psql.stdin is not None and psql.stdout is not None
+                while not stopping.wait(0.02):
+                    number = next(self._numbers)
+                    psql.stdin.write(
+                        f"insert into ledger values ({number}) returning 1;\n".encode()
+                    )
+                    is_answered = select.select([psql.stdout], [], [], REPLY_TIMEOUT_S)[0]
+                    if not is_answered or psql.stdout.read(2) != b"1\n":
+                        break
+                    self.acknowledged[number] = time.monotonic()
+                psql.kill()
+
+    def wait_for_commit(self) -> None:
+        """Wait until a transaction that began after this call has been acknowledged."""
+        first = next(self._numbers)
+        self.wait("a commit succeeds", lambda: max(self.acknowledged.copy(), default=0) > first)
+
+    def longest_gap_s(self, since: float) -> float:
+        times = [since, *(at for at in self.acknowledged.copy().values() if at > since)]
+        return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+    def check_ledger(self) -> None:
+        """Assert that every acknowledged commit is there, and that the database is sound."""
+        acknowledged = set(self.acknowledged.copy())
+        assert acknowledged <= set(map(int, self.sql("select n from ledger").split()))
+        check = ("pg_amcheck", "-U", "bank", "--install-missing", "--heapallindexed", "bank")
+        self.team.cube("exec", "bank.db.0", "--", *check)
+
+    def volume(self) -> Json:
+        found = self.team.cluster.agents[self.team.command_host - 1].try_get("/v1/volumes", 30)
+        return next(
+            (dict(one) for one in (found or {}).get("items", ()) if one["name"] == VOLUME), {}
+        )
+
+    def wait_until_in_sync(self) -> tuple[Agent, Agent, Agent]:
+        """Return the home, the standby's node and the third node, which gets the commands."""
+
+        def synced() -> Json | None:
+            volume = self.volume()
+            return volume if (volume.get("standby") or {}).get("in_sync") else None
+
+        volume = self.wait("the standby is in sync", synced)
+        names = volume["node_name"], volume["standby"]["node"]
+        agents = sorted(
+            self.team.cluster.agents, key=lambda a: (a.name not in names, a.name != names[0])
+        )
+        self.team.command_host = agents[2].number
+        return agents[0], agents[1], agents[2]
+
+    def wait(self, what: str, condition: Callable[[], T | None]) -> T:
+        try:
+            return wait_for(what, condition, TIMEOUT_S)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.volume()}\n{self.team.cluster.logs()}") from None
+
+    def pull_plug(self, agent: Agent) -> None:
+        """Take the host off the network first, or its kernel would close connections politely."""
+        self.team.cluster.network.set_plugged(agent.number, False)
+        agent.kill()
+        self.team.cluster.network.crash(agent.number)
+
+    def power_on(self, agent: Agent) -> None:
+        cluster = self.team.cluster
+        cluster.network.set_plugged(agent.number, True)
+        cluster.network.start_engine(agent.number)
+        cluster.wait_ready(cluster.start(agent))
+
+
+@contextlib.contextmanager
+def new_bank(directory: Path, **variables: str) -> Iterator[Bank]:
+    """Yield three hosts that have the image, without deploying the job."""
+    require("apt-get", "docker", "psql", "restic", "rsync")
+    with networked(3, CUBE_CLUSTER_NODE_GRACE="5s", **variables) as cluster:
+        for agent in cluster.agents:
+            import_image(cluster.network.engine(agent.number), POSTGRES)
+        yield Bank(Team(cluster, directory))
+        cluster.check_logs()

@@ -1,0 +1,96 @@
+"""Tests of `standby: postgres` with real servers. To see the outages, add `-n0 -s`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from tests.faults.cluster import Agent
+from tests.faults.postgres import VOLUME, Bank, new_bank
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
+    with new_bank(tmp_path_factory.mktemp("bank")) as made:
+        made.deploy("off", "-c max_connections=40")
+        made.sql("create table ledger (n bigint primary key)")
+        made.deploy("postgres", "-c max_connections=40")
+        yield made
+
+
+def fills(agent: Agent) -> list[str]:
+    """Return how the agent has filled its standbys, oldest first."""
+    lines = agent.log.read_text().splitlines()
+    return [line.partition(" by=")[2].split()[0] for line in lines if "standby_filled" in line]
+
+
+def test_no_commit_is_lost_when_the_homes_plug_is_pulled(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    with bank.writing():
+        began = time.monotonic()
+        bank.pull_plug(home)
+        bank.wait_for_commit()
+        print(f"writes were back after {bank.longest_gap_s(began):.1f} s")
+    assert bank.volume()["node_name"] == target.name
+    bank.check_ledger()
+    bank.power_on(home)
+
+
+def test_move_swaps_the_roles_without_a_copy(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    with bank.writing():
+        began = time.monotonic()
+        bank.team.cube("volume", "move", VOLUME, target.name)
+        bank.wait_for_commit()
+        print(f"the swap stopped writes for {bank.longest_gap_s(began):.1f} s")
+        assert bank.wait_until_in_sync()[:2] == (target, home)
+    assert fills(home)[-1] == "follow"
+    bank.check_ledger()
+
+
+def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    with bank.writing():
+        began = time.monotonic()
+        bank.pull_plug(target)
+        bank.wait_for_commit()
+        print(f"commits stalled for {bank.longest_gap_s(began):.1f} s")
+        assert not bank.volume()["standby"]["in_sync"]
+        home.kill()  # so that the standby cannot rejoin
+        bank.power_on(target)
+        bank.wait("the home is down", lambda: bank.volume().get("node_status") == "down")
+        assert not bank.volume()["standby"]["automatic"]
+        bank.team.cluster.wait_ready(bank.team.cluster.start(home))
+        assert bank.wait_until_in_sync()[0] == home
+    bank.check_ledger()
+
+
+def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    repository = bank.team.checkout / "backups"
+    repository.mkdir()
+    bank.team.cube("cluster", "settings", f"volume_repository={repository}")
+    with bank.writing():
+        bank.wait("the first backup is done", lambda: bank.volume().get("last_backup"))
+    bank.team.cube("volume", "backup", VOLUME)
+    bank.sql("drop table ledger")
+    bank.team.cube("volume", "restore", VOLUME, "--yes")
+    bank.sql("insert into ledger values (0)")
+    bank.check_ledger()
+
+
+def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    with bank.writing():
+        bank.deploy("off", "-c max_connections=40")
+        leftovers = (
+            "select current_setting('synchronous_standby_names'), to_regrole('cube_standby'), "
+            "(select count(*) from pg_replication_slots)"
+        )
+        bank.wait("Cube's settings are gone", lambda: bank.sql(leftovers) == "||0")
+        bank.wait_for_commit()
+    bank.check_ledger()
