@@ -17,6 +17,7 @@ from cube.statemachine.handlers import (
     images,
     network,
     one_offs,
+    removals,
     repositories,
     runs,
     sites,
@@ -297,5 +298,5 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)
     one_offs.forget_all(draft, job)
-    runs.remove_tasks(draft, job)
+    removals.remove_tasks(draft, job)
     return Done()

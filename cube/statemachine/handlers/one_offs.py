@@ -28,7 +28,7 @@ from cube.model.token_traces import one_offs_by_token
 from cube.model.units import DURATION_MS_MAX
 from cube.model.volume_contents import anonymous_volumes
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import runs, stored
+from cube.statemachine.handlers import removals, stored
 from cube.statemachine.handlers.apps import actor_app
 from cube.statemachine.handlers.task_addresses import task_number
 from cube.statemachine.handlers.tasks import set_desired
@@ -128,7 +128,7 @@ def _make_room(draft: Draft, job: Job) -> Rejected | None:
             f"`cube ps {job.name}` lists them",
         )
     for one in finished[:-ONE_OFFS_KEPT]:
-        runs.forget(draft, one.id)
+        removals.forget_run(draft, one.id)
     return None
 
 
@@ -179,4 +179,4 @@ def stop_for_tokens(draft: Draft, is_removed: Callable[[str], bool]) -> bool:
 def forget_all(draft: Draft, job: Job) -> None:
     """Delete the one-offs of a deleted job."""
     for child in one_offs_of(draft.base.jobs.values(), job.id):
-        runs.forget(draft, child.id)
+        removals.forget_run(draft, child.id)

@@ -23,15 +23,15 @@ from cube.model.cron_runs import (
     RunStatus,
     run_id,
 )
-from cube.model.ids import JobId
 from cube.model.job import JobSpec, JobType, Overlap
-from cube.model.lifecycle import Desired, TaskState, further
+from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.units import format_duration, format_size
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, stored
+from cube.statemachine.handlers.removals import forget_run
 from cube.statemachine.handlers.tasks import set_desired
 
 
@@ -130,7 +130,7 @@ def _prune_for_next_run(draft: Draft, job: Job, cron: CronState) -> CronState:
         cron = msgspec.structs.replace(
             cron, runs=tuple(other for other in cron.runs if other != run)
         )
-        forget(draft, run.job_id)
+        forget_run(draft, run.job_id)
     return cron
 
 
@@ -283,7 +283,7 @@ def _put(draft: Draft, job: Job, cron: CronState, kind: str) -> None:
     )
     draft.put_job(msgspec.structs.replace(job, cron=cron), kind)
     for run in surplus:
-        forget(draft, run.job_id)
+        forget_run(draft, run.job_id)
 
 
 def _surplus(cron: CronState) -> list[Run]:
@@ -299,32 +299,7 @@ def _surplus(cron: CronState) -> list[Run]:
     return finished[:first] + notes[:-RUNS_KEPT]
 
 
-def forget(draft: Draft, job_id: JobId) -> None:
-    """Delete the run. Its task records remain until their nodes confirm the removal."""
-    child = draft.job(job_id)
-    if child is not None:
-        draft.put_job(msgspec.structs.replace(child, deleted=True, stopped=True), "")
-        remove_tasks(draft, child)
-
-
 def forget_all(draft: Draft, job: Job) -> None:
     """Delete all runs of a deleted job."""
     for run in () if job.cron is None else job.cron.runs:
-        forget(draft, run.job_id)
-
-
-def remove_tasks(draft: Draft, job: Job) -> None:
-    """Mark a deleted job's tasks for removal, and drop those that their nodes have released."""
-    for task in draft.tasks_of_job(job.id):
-        if task.released:
-            draft.drop_task(task)
-        else:
-            draft.put_task(
-                msgspec.structs.replace(
-                    task,
-                    desired=further(task.desired, Desired.REMOVE),
-                    desired_reason=StopReason.JOB_DELETED,
-                ),
-                "desired",
-            )
-    draft.drop_job_if_over(job.id)
+        forget_run(draft, run.job_id)

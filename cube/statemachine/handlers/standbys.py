@@ -40,7 +40,7 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_of, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import runs
+from cube.statemachine.handlers import removals
 from cube.statemachine.handlers.volume_copies import put_data, set_aside
 
 
@@ -378,7 +378,7 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
             and one.stream.task_id not in kept
             and (task := draft.task(one.stream.task_id))
         ):
-            runs.forget(draft, task.job_id)
+            removals.forget_run(draft, task.job_id)
 
 
 def _announce(draft: Draft, standby: Standby, what: str, detail: str = "") -> None:

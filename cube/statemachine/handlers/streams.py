@@ -27,7 +27,7 @@ from cube.model.storage.streams import (
 from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import one_offs, runs
+from cube.statemachine.handlers import one_offs, removals
 from cube.statemachine.handlers.standbys import out_of_sync, replace_standby
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import put_data
@@ -152,7 +152,7 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
     if job is None or job.deleted or entry is None or group not in entry.spec.groups:
         return Rejected(RejectReason.NOT_FOUND, "the standby's job is gone")
     if previous := draft.task(stream.task_id):
-        runs.forget(draft, previous.job_id)
+        removals.forget_run(draft, previous.job_id)
     place = c.StartOneOff(
         job=job.name, group=group, slot=slot, node_id=node.id, task_id=body.task_id
     )
