@@ -24,7 +24,12 @@ from cube.model.diagnostics.volume_backups import (
     watched_volumes,
 )
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import describe_loss, watched_sets
+from cube.model.diagnostics.volume_standbys import (
+    describe_exposure,
+    describe_loss,
+    freeze_hint,
+    watched_sets,
+)
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.ids import NodeId
@@ -63,7 +68,13 @@ Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
-_NOTES = (FindingCode.WARNING, FindingCode.DNS_FOREIGN)  # shown even if they are expected
+# These are shown even if they are expected.
+_NOTES = (
+    FindingCode.WARNING,
+    FindingCode.DNS_FOREIGN,
+    FindingCode.STANDBY_BEHIND,
+    FindingCode.FAILED_OVER,
+)
 _NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum, and no volume can fail over"
 
 
@@ -357,6 +368,8 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             code, why = FindingCode.BACKUP_FAILED, f"{cause.why}; {why}"
             if data.backup_failure.code is FailureCode.REPOSITORY_GONE:
                 why += f"; {cause.hint}"
+            elif hint := freeze_hint(state, data.node_id, data.name, data.backup_failure):
+                why += f"; {hint}"
         yield Finding(code, data.name, detail=why, is_implied=_is_absent(state, data.node_id))
 
 
@@ -368,25 +381,37 @@ def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             begun = running_failover(state, one)
             name = "" if begun is None else begun.id
             yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), name, 0, outlook)
-        elif why := standby_problem(state, one, now_ms):
-            code, is_implied = FindingCode.STANDBY_BEHIND, _is_absent(state, one.volume_set.node_id)
-            yield Finding(code, one.reference(state), detail=why, is_implied=is_implied)
+        elif (why := standby_problem(state, one, now_ms)) or describe_exposure(state, one):
+            yield Finding(
+                FindingCode.STANDBY_BEHIND,
+                one.reference(state),
+                number=int(one.is_unprotected),
+                detail=why or describe_exposure(state, one),
+                is_implied=_is_absent(state, one.volume_set.node_id),
+                is_expected=not why,
+            )
 
 
 def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
-    """Yield the failovers that are not acknowledged, or were acknowledged before their message."""
+    """Yield the failovers that are not acknowledged, or were acknowledged before their message.
+
+    One that lost nothing needs no acknowledgement, and remains as a note for a while.
+    """
     known = state.notifications
     for one in state.storage.failovers:
         how = " automatically" if one.is_automatic else ""
         why = f"it moved{how} from {one.source_name} to {one.target_name}; {describe_loss(one)}"
-        finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, detail=why)
+        finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, int(one.is_lossless), why)
+        is_recent = now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (
             any(not target.is_heartbeat for target in known.targets.values())
-            and now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
+            and is_recent
             and all(sent.key != finding.key for notice in known.notices for sent in notice.opened)
         )
         if is_due or not one.is_acknowledged:
             yield finding
+        elif one.is_lossless and is_recent:
+            yield replace(finding, is_expected=True)
 
 
 def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:

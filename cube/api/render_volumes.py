@@ -12,6 +12,9 @@ from cube.model.diagnostics.volume_standbys import (
     describe_failover,
     describe_rescue,
     describe_salvage,
+    freeze_hint,
+    stream_cause,
+    was_lossless,
 )
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
@@ -57,6 +60,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         why = describe_missing_set_aside(name, request.set_aside, target)
     elif why is not None and (hint := _missing_data_hint(state, operation)):
         why = msgspec.structs.replace(why, hint=hint)
+    elif why and failure and (hint := freeze_hint(state, request.source, name, failure)):
+        why = msgspec.structs.replace(why, hint=f"{hint}\n{why.hint}")
     return OperationView(
         id=request.id,
         kind=kind.value,
@@ -119,6 +124,7 @@ def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
         replaced_by="replacement" if copy.is_stray else copy.replaced_by.value,
         at=rfc3339(copy.at_ms),
         expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
+        lossless=was_lossless(state, copy),
     )
 
 
@@ -137,18 +143,26 @@ def standby_view(
     has_quorum: bool,
 ) -> StandbyView:
     standby, copy, options = watched.standby, watched.copy, watched.options
+    stream, since, reason = watched.stream, None, ""
+    if standby is not None and stream is not None and watched.is_unprotected:
+        since, reason = whole_second(stream.since_ms), stream_cause(state, standby)[0]
     return StandbyView(
         status=watched.status.value,
         node="" if standby is None else state.name_of_node(standby.target),
-        interval=(options.standby_ms or 0) / 1000,
+        interval=0.0 if options.is_postgres else (options.standby_ms or 0) / 1000,
         copy_node="" if copy is None else state.name_of_node(copy.node_id),
-        good_until=None if copy is None else whole_second(copy.at_ms),
+        good_until=None if copy is None else whole_second(copy.complete_until_ms(now_ms)),
         size_bytes=0 if copy is None else copy.size_bytes,
         sent_bytes=0 if copy is None else copy.sent_bytes,
         pause=0.0 if copy is None else copy.freeze_ms / 1000,
         automatic=is_automatic,
         keeps_quorum=keeps_quorum,
-        in_sync=copy is not None and copy.in_sync,
+        in_sync=watched.in_sync,
+        streaming=options.is_postgres,
+        checked=stream is not None and bool(stream.database or stream.refusal),
+        unprotected_since=since,
+        reason=reason,
+        lag_bytes=0 if stream is None else stream.lag_bytes,
         max_loss=options.max_loss_ms / 1000,
         failover_after=options.failover_after_ms / 1000,
         problem=standby_problem(state, watched, now_ms),
@@ -169,4 +183,5 @@ def failover_view(failover: Failover) -> FailoverView:
         automatic=failover.is_automatic,
         acknowledged=failover.is_acknowledged,
         summary=describe_failover(failover),
+        lossless=failover.is_lossless,
     )

@@ -206,6 +206,18 @@ METRICS = (
         "node",
     ),
     _cluster(
+        "cube_volume_standby_in_sync",
+        "1 if a PostgreSQL standby has every acknowledged commit, and 0 if it may not.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_standby_replay_lag_bytes",
+        "The WAL that a PostgreSQL standby has yet to replay, in steps of 64 MiB.",
+        "volume",
+        "node",
+    ),
+    _cluster(
         "cube_volume_failovers_unacknowledged",
         "Failovers whose loss nobody has acknowledged with cube volume ack.",
     ),
@@ -407,7 +419,8 @@ def _standby_samples(
             for status in StandbyStatus
         },
         "cube_volume_standby_age_seconds": {
-            key: max(0, now_ms - copy.at_ms) / 1000 for key, copy in copies.items()
+            key: max(0, now_ms - copy.complete_until_ms(now_ms)) / 1000
+            for key, copy in copies.items()
         },
         "cube_volume_standby_freeze_seconds": {
             key: copy.freeze_ms / 1000 for key, copy in copies.items()
@@ -415,6 +428,12 @@ def _standby_samples(
         "cube_volume_standby_sent_bytes": {key: copy.sent_bytes for key, copy in copies.items()},
         "cube_volume_standby_failed_rounds": {
             key: one.standby.failures for key, one in sets.items() if one.standby
+        },
+        "cube_volume_standby_in_sync": {
+            key: one.in_sync for key, one in sets.items() if one.options.is_postgres
+        },
+        "cube_volume_standby_replay_lag_bytes": {
+            key: one.stream.lag_bytes for key, one in sets.items() if one.stream
         },
         "cube_volume_failovers_unacknowledged": _unlabelled(
             sum(not one.is_acknowledged for one in state.storage.failovers)

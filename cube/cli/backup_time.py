@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.output import age
 from cube.model.units import format_time, parse_duration_ms
-from cube.model.views.volumes import SetAsideView, VolumeView
+from cube.model.views.volumes import SetAsideView, StandbyView, VolumeView
 
 HINTS_MAX = 5
 SNAPSHOT_CHARS = 8  # the length of the short ids that restic shows
@@ -88,15 +88,18 @@ def diverged_warnings(copies: Sequence[SetAsideView]) -> list[str]:
         f"{copy.reference} on {copy.node_name} is the only copy of the writes that the failover of "
         f"{utc_time(copy.at)} gave up; to read them while {copy.node_name} is up: {copy.open_command}"
         for copy in copies
-        if copy.replaced_by == "failover"
+        if copy.replaced_by == "failover" and not copy.lossless
     ][:HINTS_MAX]
+
+
+def _worth(standby: StandbyView) -> str:
+    return "in sync" if standby.in_sync else f"good until {utc_time(standby.good_until)}"
 
 
 def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
     """Return hints that suggest a failover or a restore for the first few volumes with copies."""
     hints = [
-        f"{volume.name} has a copy on {volume.standby.copy_node} that is good until "
-        f"{utc_time(volume.standby.good_until)}; "
+        f"{volume.name} has a copy on {volume.standby.copy_node} that is {_worth(volume.standby)}; "
         f"to use it: cube volume failover {volume.name}@{volume.node_name}"
         for volume in volumes
         if volume.standby is not None and volume.is_standby_newest

@@ -211,7 +211,8 @@ def _group(
         cause = causes.without_quorum(after, job, name, is_interrupted=key in after.interrupted)
         return cause.view(name) if cause else GroupForecastView(group=name, outcome=STAYS_UP)
     failovers = _failovers_of(before, after, job, name)
-    loses_ms = max((after.died_at_ms - one.good_until_ms for one in failovers), default=None)
+    lossy = [one for one in failovers if not one.is_lossless]
+    loses_ms = max((after.died_at_ms - one.good_until_ms for one in lossy), default=None)
     if job.cron is not None:
         if cause := causes.of_volumes(after, job, name) or _no_next_run(after, job, name, group):
             return cause.view(name)
@@ -221,6 +222,8 @@ def _group(
     else:
         back_at_ms = after.back_at_ms.get(key)
     notes = ["a volume fails over to its standby"] if failovers else []
+    if failovers and not lossy:
+        notes = ["its database fails over to its standby, and loses no commit"]
     if back_at_ms is None:
         if cause := causes.of_volumes(after, job, name):
             notes.append(f"a task stays down, because {cause.reason}")

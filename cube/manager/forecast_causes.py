@@ -12,6 +12,7 @@ import msgspec
 from cube.manager.host_loss import HostLoss
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
+from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.failovers import usable_copy
 from cube.model.job import JobType
 from cube.model.storage.copies import copied_volumes
@@ -119,9 +120,18 @@ def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool
     elif leased:
         lease = format_duration(min(one.lost_after_ms for one in leased))
         reason = f"its lease stops it after {lease} without a quorum"
+    elif _waits_for_lost_standby(after, job, name):
+        reason = "its commits wait for the lost standby, which cannot be given up without a quorum"
     else:
         return None
     return Cause(reason, quorum_fix(after))
+
+
+def _waits_for_lost_standby(after: HostLoss, job: Job, name: str) -> bool:
+    state = after.state
+    own = (one for one in state.volumes.get(job.id, {}).values() if one.group == name)
+    standbys = filter(None, (state.storage.standby_of(one.node_id, one.name) for one in own))
+    return any(one.in_sync and one.target == after.lost for one in standbys)
 
 
 def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
@@ -244,13 +254,16 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
     state, subject = after.state, f"volume {volume.name}"
     reference = volume_reference(state, volume.node_id, volume.name)
     silent_ms = after.now_ms - after.died_at_ms
-    copy = usable_copy(state, found)
+    copy, standby = usable_copy(state, found), state.storage.standby_of(found.node_id, volume.name)
     match failover_outlook(state, found, after.now_ms, silent_ms).blocker:
         case Blocker.NO_MAX_LOSS:
             fix = _set_options(job, volume.name, max_loss="5m")
             return Cause(f"{subject} fails over only with cube volume failover {reference}", fix)
-        case Blocker.NO_COPY if state.storage.standby_of(volume.node_id, volume.name) is None:
+        case Blocker.NO_COPY if standby is None:
             return _of_no_standby(after, job, name, subject, found)
+        case Blocker.NO_COPY | Blocker.NOT_IN_SYNC if standby and standby.stream:
+            why, fix = stream_cause(after.real, after.real.storage.standby(standby.id) or standby)
+            return Cause(f"the standby of {subject} is not in sync: {why}", fix or "cube volume ls")
         case Blocker.NO_COPY:
             return Cause(f"the standby of {subject} has no copy yet", "see cube volume ls")
         case Blocker.TOO_OLD | Blocker.SHUT_DOWN:
@@ -267,9 +280,7 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             code = move_obstacles(state, found, target, after.now_ms)[0].code
             lead = f"{subject} cannot fail over to {target.name}"
             return _of_obstacle(after, job, name, lead, code, target.name)
-        case Blocker.IMAGE_DIFFERS if standby := state.storage.standby_of(
-            volume.node_id, volume.name
-        ):
+        case Blocker.IMAGE_DIFFERS if standby is not None:
             return Cause(*describe_other_image(state, standby))
         case _:
             return Cause(f"{subject} does not fail over", f"cube volume history {reference}")

@@ -24,7 +24,8 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
-from cube.model.storage.standbys import RecordStandbyRound, StandbyCopy
+from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
+from cube.model.storage.streams import RecordStream, StreamStep
 from cube.model.task import Task
 from cube.model.volume_sets import VolumeSet, copies_in, set_of, set_or_alone, sets_on, tasks_of_set
 from cube.scheduler.failovers import failover_outlook, next_step
@@ -51,7 +52,7 @@ class HostLoss(Simulation):
     def __init__(self, state: ClusterState, now_ms: int, surroundings: Surroundings) -> None:
         super().__init__(state, now_ms)
         self.surroundings = surroundings
-        self._real = state
+        self.real = state
         self._begin(None)
 
     def _begin(self, lost: NodeId | None) -> None:
@@ -84,11 +85,21 @@ class HostLoss(Simulation):
         own = {(record.node_id, record.name) for record in records}
         for standby in self.state.storage.standbys:
             is_own = any((standby.source, name) in own for name in standby.names)
-            if is_own and standby.failure is None:
+            if not is_own or standby.failure is not None:
+                continue
+            if standby.stream is not None:
+                self._bring_into_sync(standby, standby.stream.fills)
+            else:
                 copy = StandbyCopy(
                     node_id=standby.target, copy_id=standby.spare_id, at_ms=self.now_ms
                 )
                 self.do(RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy))
+
+    def _bring_into_sync(self, standby: Standby, fills: int) -> None:
+        """Take a streaming standby's remaining steps. The last fails if its server was refused."""
+        self.do(RecordStream(id=standby.id, step=StreamStep.FILLED, number=fills))
+        number = (self.state.storage.standby(standby.id) or standby).round + 1
+        self.do(RecordStream(id=standby.id, step=StreamStep.IN_SYNC, number=number))
 
     def without(self, node_id: NodeId) -> HostLoss:
         """Return a fork in which the node has died, and the leader has done all that it can."""
@@ -167,7 +178,7 @@ class HostLoss(Simulation):
             return ""
         ran_on = {
             task.node_id
-            for task in self._real.tasks_under(self._real.jobs.get(job.volumes_id, job))
+            for task in self.real.tasks_under(self.real.jobs.get(job.volumes_id, job))
             if task.group == name and task.started_at_ms and task.version == job.version
         }
         image = image_of(job, group)
@@ -233,7 +244,7 @@ class HostLoss(Simulation):
         return step is not None and self.do(step) == Done()
 
     def _lacks_image(self, volume_set: VolumeSet, target: NodeId) -> bool:
-        standby = self._real.storage.standby_of(volume_set.node_id, volume_set.names[0])
+        standby = self.real.storage.standby_of(volume_set.node_id, volume_set.names[0])
         if standby is None or not (standby.copy or standby.missing_image):
             return False  # its copy is only planned, and the images will come with it
         reported = standby.missing_image if standby.target == target else ""

@@ -258,7 +258,7 @@ class Simulation:
     def _completed_run(self, task: Task) -> c.TaskReport | None:
         """Complete a cron run as soon as it starts, so that runs do not pile up and consume capacity."""
         job = self.state.jobs.get(task.job_id)
-        if job is None or not job.parent or not task.live or not task.serving:
+        if job is None or not job.parent or task.is_standby or not task.live or not task.serving:
             return None
         return _final_report(task, TaskState.COMPLETED, 0)
 

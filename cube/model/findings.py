@@ -22,7 +22,7 @@ class FindingCode(enum.StrEnum):
     NODE_DOWN = "node_down"  # the node
     NODE_SILENT = "node_silent"  # the node
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
-    FAILED_OVER = "failed_over"  # the volume; `name` is the failover's id
+    FAILED_OVER = "failed_over"  # the volume; `name` is its id, and `number` 1 if lossless
     SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
     FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
     ENGINE_DOWN = "engine_down"  # the node
@@ -37,7 +37,9 @@ class FindingCode(enum.StrEnum):
     TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
     TASKS_WAITING = "tasks_waiting"  # the job
     OUT_OF_MEMORY = "out_of_memory"  # the job
-    STANDBY_BEHIND = "standby_behind"  # the volume
+    STANDBY_BEHIND = (
+        "standby_behind"  # the volume; `number` is 1 for a database that is not in sync
+    )
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
@@ -210,8 +212,11 @@ def describe(finding: Finding) -> Description:
             return Description(summary, detail, f"cube volume backup {subject}", "volumes")
         case FindingCode.FAILOVER_POSSIBLE | FindingCode.FAILED_OVER | FindingCode.STANDBY_BEHIND:
             summary, command = (text.format(subject) for text in _STANDBY_TEXTS[finding.code])
-            if finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name:
+            has_begun = finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name
+            if has_begun or (finding.code is FindingCode.FAILED_OVER and number):
                 command = f"cube volume history {subject}"
+            elif finding.code is FindingCode.STANDBY_BEHIND and number:
+                summary = f"the database in volume {subject} is unprotected"
             return Description(summary, detail, command, "volumes")
         case FindingCode.WARNING:
             summary, _, rest = detail.partition("; ")

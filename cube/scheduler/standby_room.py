@@ -117,7 +117,9 @@ def _waiting(state: ClusterState) -> Iterator[Claim]:
 def _arrived(state: ClusterState) -> Iterator[Claim]:
     """Yield a claim for each set that has failed over, until its tasks have been placed."""
     recent = {
-        (one.target, one.names[0]) for one in state.storage.failovers if not one.is_acknowledged
+        (one.target, one.names[0])
+        for one in state.storage.failovers
+        if one.is_lossless or not one.is_acknowledged
     }
     for node_id, name in recent:
         if (volume_set := set_of(state, node_id, name)) is None:

@@ -10,6 +10,8 @@ from cube.model.job import JobSpec
 from cube.model.leases import stopped_within_ms
 from cube.model.parsing.tree_reader import join
 from cube.model.standby_rules import DeclaredSet, has_two_hosts, standby_sets
+from cube.model.storage.copies import copied_volumes
+from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
 from cube.model.volume_options import borrowed_volumes
@@ -22,10 +24,26 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     for declared in standby_sets(spec):
         path = join("volumes", declared.requested[0])
         messages += [f"{path}.standby: {line}" for line in _about_standby(state, spec, declared)]
+        if declared.databases and (others := _left_behind(spec)):
+            names = listed(others, NAMES_SHOWN_MAX)
+            messages.append(
+                f"{path}.standby: only the database fails over by itself, and not {names}; to "
+                "change that, set standby and max_loss for the job's other volumes"
+            )
         if automatic := declared.automatic:
             path = join("volumes", min(automatic, key=lambda name: automatic[name].max_loss_ms))
             messages += [f"{path}.max_loss: {line}" for line in _about_loss(state, spec, declared)]
     return messages
+
+
+def _left_behind(spec: JobSpec) -> list[str]:
+    """Return the job's named volumes that never fail over by themselves."""
+    sets = (one for one in standby_sets(spec) if one.automatic or one.databases)
+    covered = {name for one in sets for name in one.volumes}
+    groups = [group for group in spec.groups.values() if not spec.is_everywhere(group)]
+    # Any node can get the project's files again.
+    covered |= {name for group in groups for name in copied_volumes(group)}
+    return sorted({name for group in groups for name in volumes_of(group)} - covered)
 
 
 def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:

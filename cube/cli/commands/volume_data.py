@@ -30,6 +30,8 @@ from cube.model.views.volumes import (
 
 volume_argument = click.argument("name", metavar="VOLUME")
 
+_SWAP = "the standby takes over, so nothing is copied unless the database has unlogged tables"
+
 
 @contextlib.contextmanager
 def explaining(what: str) -> Iterator[None]:
@@ -75,10 +77,13 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bo
             operation = client.move_volume(name, node or plan.target)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
     note(f"moving {volumes_named(plan.volumes)}{size} from {plan.source} to {plan.target}")
+    if plan.swap:
+        note(_SWAP)
     wait_for(settings, operation, plan.tasks)
     moved = f"moved {volumes_named(plan.volumes)} to {plan.target}"
     settings.report.done(moved)
-    note(f"{moved}; {plan.source} keeps the old data for a day. next: cube volume ls")
+    kept = "can become its standby" if plan.swap else "keeps the old data for a day"
+    note(f"{moved}; {plan.source} {kept}. next: cube volume ls")
 
 
 def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
@@ -94,6 +99,8 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
     out(f"  room:          {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")
+    if plan.swap:
+        out(f"  {_SWAP}")
     out(f"next: {apply_command}")
 
 
@@ -103,7 +110,7 @@ def volume_backup(settings: Settings, name: str) -> None:
     """Back up a volume now, together with the other volumes of its tasks.
 
     The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
-    has a standby, its node makes the backup.
+    has a standby, its node makes the backup. With `standby: postgres`, nothing is frozen.
     """
     with explaining(f"cannot back up volume {name}"), starting("backup", name):
         operation = settings.client.back_up_volume(name)
@@ -290,6 +297,8 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         out()
         size = format_size(standby.size_bytes)
         row = [standby.copy_node, utc_time(standby.good_until), age(standby.good_until), size]
+        if standby.in_sync:
+            row[1:3] = "in sync", "–"
         table(["STANDBY", "GOOD UNTIL", "AGE", "SIZE"], [row])
     if history.operations:
         out()
@@ -298,13 +307,15 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
     for failover in history.failovers:
         out()
         seen = "acknowledged" if failover.acknowledged else "not acknowledged"
-        out(f"{utc_time(failover.at)} ({seen}): {failover.summary}")
+        out(
+            f"{utc_time(failover.at)}{'' if failover.lossless else f' ({seen})'}: {failover.summary}"
+        )
     if history.set_aside:
         out()
         rows = [_set_aside_row(copy) for copy in history.set_aside]
         table(["SET ASIDE", "NODE", "BY", "TIME", "KEPT"], rows)
     for copy in history.set_aside:
-        if copy.replaced_by == "failover":
+        if copy.replaced_by == "failover" and not copy.lossless:
             note(f"to open the writes that were abandoned: {copy.open_command}")
     if history.backups:
         lead = "next" if may_restore else "an operator can run"

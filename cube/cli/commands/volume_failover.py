@@ -20,14 +20,17 @@ from cube.model.diagnostics.volume_failures import volumes_named
 def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> None:
     """Restart a volume's tasks on its standby, because its node is down.
 
-    The writes made after the standby's last copy are abandoned. The data on the old node is set
-    aside, not deleted. Use `cube volume move` while the node is up, which loses nothing.
+    The writes made after the standby's last copy are abandoned, unless it is a PostgreSQL standby
+    that is in sync. The data on the old node is set aside, not deleted. Use `cube volume move` while
+    the node is up, which loses nothing.
     """
     client = settings.client
     with explaining(f"cannot fail over volume {name}"):
         plan = client.plan_failover(name)
         what = f"{volumes_named(plan.volumes)} from {plan.source} to {plan.target}"
         copy = f"the copy of {utc_time(plan.good_until)} ({age(plan.good_until)} ago)"
+        if plan.lossless:
+            copy = "the standby that is in sync"
         if dry_run:
             print_json_result(settings, plan)
             if settings.output != "json":
@@ -45,6 +48,9 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"failed over {what}")
     reference = plan.volumes[0] + (f"@{plan.target}" if "@" in name else "")
+    if plan.lossless:
+        note(f"failed over {what}; no acknowledged commit was lost. next: cube volume ls")
+        return
     note(
         f"failed over {what}; writes after {utc_time(plan.good_until)} were abandoned, and "
         f"{plan.source} may still have them. next: cube volume ack {reference}"

@@ -184,7 +184,7 @@ def _document(
 
 
 def _loss_code(volume: VolumeView) -> str:
-    if volume.unchanged:
+    if volume.unchanged or (volume.standby is not None and volume.standby.in_sync):
         return "nothing"
     if volume.is_standby_newest:
         return "since_standby"
@@ -219,6 +219,8 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
         backup += f" (last try {style.state('failed')})"
     if (standby := volume.standby) is not None and volume.is_standby_newest:
         loss = _standby_loss(standby)
+    if standby is not None and standby.unprotected_since and not standby.outlook:
+        loss = f"unprotected since {utc_time(standby.unprotected_since)}"
     return [
         volume.name,
         where,
@@ -238,7 +240,14 @@ def _standby_cell(style: Style, standby: StandbyView | None) -> str:
     if not standby.node:
         return "no node"
     text = f"{standby.copy_node}, {age(standby.good_until)} old"
-    if standby.good_until is None:
+    if standby.in_sync:
+        lag = f", {format_size(standby.lag_bytes)} to replay" if standby.lag_bytes else ""
+        text = f"{standby.copy_node}, in sync{lag}"
+    elif standby.reason and standby.status == "starting":
+        text = standby.reason
+    elif standby.reason and not standby.outlook:
+        text = f"{standby.node}, not in sync"
+    elif standby.good_until is None:
         text = f"{standby.node}, no copy yet"
     is_behind = standby.status in ("failing", "late") and not standby.outlook
     return f"{text} ({style.state(standby.status)})" if is_behind else text
@@ -246,11 +255,13 @@ def _standby_cell(style: Style, standby: StandbyView | None) -> str:
 
 def _standby_loss(standby: StandbyView) -> str:
     """Say what a failover would give up, and who starts it."""
-    if standby.outlook:  # the loss no longer grows with the age
+    if standby.outlook and not standby.in_sync:  # the loss no longer grows with the age
         return f"lose writes after {utc_time(standby.good_until)}"
     who = "fails over by itself" if standby.automatic else "Cube asks first"
     if not standby.keeps_quorum:
         who = "no quorum, so no failover"
+    if standby.in_sync:
+        return "in sync: lose nothing" + ("" if standby.automatic else f"; {who}")
     return f"lose the last {age(standby.good_until)}; {who}"
 
 

@@ -28,7 +28,8 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
     sources = []
     if copy := usable_copy(state, set_or_alone(state, data.node_id, data.name)):
         node = state.name_of_node(copy.node_id)
-        sources.append((copy.at_ms, f"failover {reference}    uses the standby on {node}"))
+        until_ms = copy.complete_until_ms(state.now_ms)
+        sources.append((until_ms, f"failover {reference}    uses the standby on {node}"))
     if data.backup is not None:
         sources.append((data.backup.at_ms, f"restore {reference}    uses the backup"))
     earlier = [one for one in state.storage.set_aside if one.name == data.name and not one.lost]

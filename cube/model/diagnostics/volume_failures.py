@@ -132,6 +132,10 @@ _TEXTS = {
 }
 # The texts that differ for a standby's round, which involves two nodes and is repeated anyway.
 _ROUND_TEXTS = {
+    FailureCode.REPLICATION: (
+        "PostgreSQL's replication failed: {detail}",
+        "Cube keeps trying; cube ps names the standby's task, whose log may say more",
+    ),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
         "raise the volume's pause_max, choose a longer standby interval, or keep Docker's volumes "

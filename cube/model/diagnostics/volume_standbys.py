@@ -6,6 +6,7 @@ The command line, the dashboard and notifications all show these texts, so that 
 from __future__ import annotations
 
 import enum
+import re
 
 import msgspec
 
@@ -15,12 +16,17 @@ from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import LEFT_BEHIND, NodeStatus
-from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.standby_tasks import database_task
+from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
+from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS, Stream
 from cube.model.units import format_duration, format_time, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, node_name, records_named, volume_reference
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, sets_on, standby_limit
+
+SEED_GRACE_MS = 600_000  # a database whose new standby is not in sync by then has a problem
+_POSTGRES_IMAGE = re.compile(r"(^|/)(postgres(ql)?|postgis|pgvector|timescaledb(-ha)?)([:@]|$)")
 
 
 class StandbyStatus(enum.StrEnum):
@@ -29,7 +35,7 @@ class StandbyStatus(enum.StrEnum):
     NO_NODE = "no_node"
     NO_COPY = "no_copy"  # the first copy is overdue
     FAILING = "failing"
-    LATE = "late"  # it has missed too many rounds, or is too old for an automatic failover
+    LATE = "late"  # it has missed too many rounds, is too old to fail over, or is out of sync
 
 
 class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +53,19 @@ class WatchedSet(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_troubled(self) -> bool:
         return self.status not in (StandbyStatus.OK, StandbyStatus.STARTING)
+
+    @property
+    def stream(self) -> Stream | None:
+        return None if self.standby is None else self.standby.stream
+
+    @property
+    def in_sync(self) -> bool:
+        return self.copy is not None and self.copy.in_sync
+
+    @property
+    def is_unprotected(self) -> bool:
+        """Return True if the set is a database whose commits should reach a standby, but may not."""
+        return self.options.is_postgres and self.is_used and not self.in_sync
 
     def reference(self, state: ClusterState) -> str:
         """Return the argument that names this set in a command."""
@@ -104,12 +123,94 @@ def _status(
         return StandbyStatus.FAILING
     if not options.standby_ms or not is_used:
         return StandbyStatus.OK
+    if standby.stream is not None:
+        return _stream_status(state, standby, standby.stream, now_ms)
     late_ms = MISSED_ROUNDS_MAX * options.standby_ms
     if copy is None:
         is_overdue = now_ms - standby.assigned_at_ms > late_ms or bool(standby.salvage_id)
         return StandbyStatus.NO_COPY if is_overdue else StandbyStatus.STARTING
     is_late = now_ms - copy.at_ms > min(late_ms, options.max_loss_ms or late_ms)
     return StandbyStatus.LATE if is_late else StandbyStatus.OK
+
+
+def _stream_status(
+    state: ClusterState, standby: Standby, stream: Stream, now_ms: int
+) -> StandbyStatus:
+    if stream.refusal is not None:
+        return StandbyStatus.FAILING
+    if standby.in_sync:
+        return StandbyStatus.OK
+    is_new = stream.since_ms <= standby.assigned_at_ms  # it has never been in sync
+    if is_new and now_ms - stream.since_ms <= SEED_GRACE_MS and not _target_trouble(state, standby):
+        return StandbyStatus.STARTING
+    return StandbyStatus.LATE if standby.has_own_copy else StandbyStatus.NO_COPY
+
+
+def _target_trouble(state: ClusterState, standby: Standby) -> str:
+    """Say why the standby's node cannot run a streaming standby, or return ""."""
+    name = state.name_of_node(standby.target)
+    if absent := absent_part(state, standby.target, name):
+        return f"{absent} is down"
+    if state.nodes[standby.target].status is not NodeStatus.READY:
+        return f"{name} is not responding"
+    return "" if state.nodes[standby.target].drain_deadline_ms is None else f"{name} is drained"
+
+
+def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
+    """Return why a streaming standby is not in sync, and what to do about it, if anything."""
+    stream, name, target = standby.stream, standby.names[0], state.name_of_node(standby.target)
+    assert stream is not None
+    if stream.refusal is not None:
+        return describe_round_failure(stream.refusal, name, target)
+    if trouble := _target_trouble(state, standby):
+        wait = format_duration(STREAM_REPLACE_AFTER_MS)
+        return trouble, f"after {wait}, Cube chooses another host if one can run the database"
+    if standby.failure is not None:
+        return describe_round_failure(standby.failure, name, target)
+    if database_task(state, standby.source, name) is None:
+        return "the database is not running", ""
+    if stream.database is None:
+        return "waiting for PostgreSQL to accept connections", ""
+    hint = f"if this lasts, check the disks and the link to {target}"
+    if standby.has_own_copy:
+        return f"{target} is catching up", hint
+    return f"seeding {target}, {stream.percent}% done", hint
+
+
+def describe_exposure(state: ClusterState, watched: WatchedSet) -> str:
+    """Say since when and why a database is unprotected, or return "" if it has no such standby."""
+    if watched.standby is None or watched.stream is None or not watched.is_unprotected:
+        return ""
+    since = format_time(watched.stream.since_ms)
+    return f"unprotected since {since}: {stream_cause(state, watched.standby)[0]}"
+
+
+def postgres_hint(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Suggest `standby: postgres` if the volume seems to hold a database that could use it."""
+    volume_set = set_of(state, node_id, name)
+    if volume_set is None or len(volume_set.names) > 1 or len(volume_set.slots) != 1:
+        return ""
+    job_id, group_name, _ = next(iter(volume_set.slots))
+    job = state.jobs.get(job_id)
+    group = None if job is None else job.spec.groups.get(group_name)
+    if job is None or group is None or options_of_set(state, volume_set).is_postgres:
+        return ""
+    if not _POSTGRES_IMAGE.search(group.image):
+        return ""
+    is_compose = job.versions[-1].format == "compose"
+    option = "x-cube: {standby: postgres}" if is_compose else 'standby = "postgres"'
+    return f"set {option} for the volume, so that PostgreSQL is copied without a freeze"
+
+
+def freeze_hint(state: ClusterState, node_id: NodeId, name: str, failure: VolumeFailure) -> str:
+    """Return postgres_hint() if the failure is a freeze that took too long, or else ""."""
+    is_freeze = failure.code is FailureCode.FREEZE_TOO_LONG
+    return postgres_hint(state, node_id, name) if is_freeze else ""
+
+
+def describe_copy(copy: StandbyCopy) -> str:
+    """Say how good a copy is, in words that follow "is"."""
+    return "in sync" if copy.in_sync else f"good until {format_time(copy.at_ms)}"
 
 
 def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
@@ -144,13 +245,17 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
             f"no host other than that of {watched.home} can run its tasks; add a node or make room "
             'on one, or set standby = "off" for the volume'
         )
-    target = state.name_of_node(standby.target)
+    if standby.stream is not None:
+        cause, hint = stream_cause(state, standby)
+        return "; ".join(filter(None, (describe_exposure(state, watched) or cause, hint)))
+    target, name = state.name_of_node(standby.target), standby.names[0]
     if absent := absent_part(state, standby.target, target):
         cause, hint = f"{absent} is down", f"see cube node show {target}"
     elif standby.failure is not None:
-        cause, hint = describe_round_failure(standby.failure, standby.names[0], target)
+        cause, hint = describe_round_failure(standby.failure, name, target)
+        hint = freeze_hint(state, standby.source, name, standby.failure) or hint
         if copy is not None and lacks_data(standby):
-            return f"{cause}; {describe_rescue(state, standby.source, standby.names[0])}"
+            return f"{cause}; {describe_rescue(state, standby.source, name)}"
     elif state.nodes[standby.target].status is not NodeStatus.READY:
         cause, hint = f"{target} is not responding", f"see cube node show {target}"
     else:
@@ -158,6 +263,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         hint = "if this lasts, choose a longer standby interval"
         if options.max_loss_ms:  # a longer interval would make the copy older still
             hint = f"if this lasts, check the disks and the link to {target}, or raise max_loss"
+        hint = postgres_hint(state, standby.source, name) or hint
     if copy is None:
         lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
@@ -184,9 +290,8 @@ def describe_rescue(state: ClusterState, node_id: NodeId, name: str) -> str:
     if copy is None or is_gone(state, node_id):
         return ""
     return (
-        f"{state.name_of_node(copy.node_id)} has a copy that is good until "
-        f"{format_time(copy.at_ms)}; to use it, run cube volume failover "
-        f"{volume_reference(state, node_id, name)}"
+        f"{state.name_of_node(copy.node_id)} has a copy that is {describe_copy(copy)}; "
+        f"to use it, run cube volume failover {volume_reference(state, node_id, name)}"
     )
 
 
@@ -207,6 +312,12 @@ def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failov
     volume = name, state.storage.data_of(node_id, name).series
     failovers = state.storage.failovers
     return [one for one in failovers if volume in zip(one.names, one.series, strict=False)]
+
+
+def was_lossless(state: ClusterState, copy: SetAsideCopy) -> bool:
+    """Return True if a failover that lost no commit has set the copy aside."""
+    failovers = (one for one in state.storage.failovers if one.is_lossless)
+    return any((one.source, one.at_ms) == (copy.node_id, copy.at_ms) for one in failovers)
 
 
 def present_home(state: ClusterState, failover: Failover, name: str) -> NodeId:

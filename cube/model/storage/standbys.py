@@ -48,6 +48,10 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     in_sync: bool = False
 
+    def complete_until_ms(self, now_ms: int) -> int:
+        """Return the time before which the copy has every acknowledged write."""
+        return max(self.at_ms, now_ms) if self.in_sync else self.at_ms
+
 
 class Standby(msgspec.Struct, frozen=True, kw_only=True):
     """The standby of the volumes `names`, which are on the node `source`.

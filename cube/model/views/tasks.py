@@ -74,6 +74,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     history: tuple[HistoryView, ...]
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
     one_off: bool = False  # the task runs a one-off command, and is not one of its group's replicas
+    standby: bool = False  # the task is a one-off that runs a database's standby
 
 
 class TaskSignalled(msgspec.Struct, frozen=True):

@@ -40,6 +40,11 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     `automatic` is true if Cube would fail over without asking if the node were lost now. While the
     volume's node is down or removed, `outlook` says when it will, or why it will not. Unless the
     cluster `keeps_quorum` without that node, not even a manual failover is possible.
+
+    A `streaming` standby is kept by PostgreSQL's replication, and has no rounds. While it is
+    `in_sync`, it has every acknowledged commit, and has yet to replay `lag_bytes` of them. Otherwise,
+    the database has been unprotected since `unprotected_since`, for the `reason` given. `checked` is
+    true once Cube has accepted or refused the server.
     """
 
     status: str
@@ -57,6 +62,11 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     outlook: str = ""
     keeps_quorum: bool = True
     in_sync: bool = False
+    streaming: bool = False
+    checked: bool = False
+    unprotected_since: str | None = None
+    reason: str = ""
+    lag_bytes: int = 0
 
 
 class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +74,7 @@ class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
 
     `last_seen` is no earlier than the last contact with the old node. `stopped_by` is when its tasks
     had certainly stopped, or null if one of them had no lease. `summary` says all this in words.
+    A `lossless` failover gave up no acknowledged commit, and is acknowledged from the start.
     """
 
     id: str
@@ -77,6 +88,7 @@ class FailoverView(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool
     acknowledged: bool
     summary: str
+    lossless: bool = False
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
@@ -215,7 +227,8 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume's previous data, which an operation or a task's replacement (`replaced_by`) left.
 
     `name` is its name in the container engine. `reference` is the name to use when removing it.
-    `expires_at` is null if the data is kept until it is removed on request.
+    `expires_at` is null if the data is kept until it is removed on request. `lossless` is true if a
+    failover that gave up no commit left it.
     """
 
     name: str
@@ -225,6 +238,7 @@ class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     replaced_by: str
     at: str | None
     expires_at: str | None
+    lossless: bool = False
 
     @property
     def open_command(self) -> str:
@@ -254,7 +268,8 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
     is the free space on the target. `interruption_max` is the estimated delay that copying adds to
     the restart if every file changes. A value is null if it could not be measured in time.
-    `costs_majority` is true if a quorum would stop working while the tasks restart.
+    `costs_majority` is true if a quorum would stop working while the tasks restart. In a `swap`, the
+    database's standby takes over, and nothing is copied unless there are unlogged tables.
     """
 
     volumes: tuple[str, ...]
@@ -266,6 +281,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     interruption_max: float | None
     warnings: tuple[str, ...] = ()
     costs_majority: bool = False
+    swap: bool = False
 
 
 class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -292,7 +308,8 @@ class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted effect of a failover, which gives up all writes made after `good_until`.
 
     `volumes` lists all volumes that fail over together, and `tasks` the tasks that restart on
-    `target`. `consequences` holds the sentences to show before asking for confirmation.
+    `target`. `consequences` holds the sentences to show before asking for confirmation. A
+    `lossless` failover gives up no acknowledged commit, because the standby is in sync.
     """
 
     volumes: tuple[str, ...]
@@ -303,6 +320,7 @@ class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):
     good_until: str | None
     tasks: tuple[str, ...]
     consequences: tuple[str, ...]
+    lossless: bool = False
 
 
 class ReplacePlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure, volumes_named
 from cube.model.diagnostics.volume_standbys import (
     WatchedSet,
+    describe_copy,
     describe_failover,
     describe_problem,
     describe_return,
@@ -25,6 +26,7 @@ _BLOCKERS = {
     Blocker.IN_PROGRESS: "a failover has already begun",
     Blocker.NO_MAX_LOSS: "max_loss is not set",
     Blocker.NO_COPY: "the standby has no complete copy",
+    Blocker.NOT_IN_SYNC: "the standby is not in sync, and may lack acknowledged commits",
     Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
     Blocker.NOT_NEEDED: "no task needs the volume",
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
@@ -50,10 +52,11 @@ def describe_outlook(
     if copy is None or not watched.is_home_gone:
         return ""
     holder = state.name_of_node(copy.node_id)
-    parts = [f"{holder} has a copy that is good until {format_time(copy.at_ms)}"]
+    parts = [f"{holder} has a copy that is {describe_copy(copy)}"]
     if is_gone(state, copy.node_id):
         parts[0] += f", but {holder} is down too"
-    parts.append(describe_return(state, watched.volume_set.node_id, home))
+    if not copy.in_sync:
+        parts.append(describe_return(state, watched.volume_set.node_id, home))
     if failure := _last_failure(state, watched):
         parts.append(f"the last failover failed, because {failure}")
     operation = running_failover(state, watched)
@@ -61,7 +64,7 @@ def describe_outlook(
         parts.append("nothing can fail over without a quorum")
     elif operation is None:
         parts.append(_describe_automatic(state, watched, now_ms))
-    elif operation.step is OperationStep.COPYING:
+    elif operation.step is OperationStep.COPYING and not copy.in_sync:
         parts.append(f"a failover has begun, and waits until the tasks on {home} have stopped")
     else:
         parts.append(f"a failover to {holder} is finishing")
@@ -104,6 +107,8 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
     if is_gone(state, watched.copy.node_id):
         holder = state.name_of_node(watched.copy.node_id)
         return f"cube volume history {reference}    lists backups, as a failover needs {holder}"
+    if watched.in_sync:
+        return f"cube volume failover {reference}    loses nothing, as the standby is in sync"
     if is_last_copy(state, watched.volume_set.node_id, watched.copy):
         return f"cube volume failover {reference}    loses nothing, as the host sent a last copy"
     since = format_time(watched.copy.at_ms)

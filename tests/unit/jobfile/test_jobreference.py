@@ -133,6 +133,7 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         (GroupSpec, "env_services"),
         (PortSpec, "any_host"),
         (UpdatePolicy, "is_adaptive"),
+        (VolumeOptions, "is_postgres"),
         (VolumeOptions, "keep_weekly"),
         (VolumeOptions, "keep_monthly"),
     }

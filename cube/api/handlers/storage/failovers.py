@@ -84,9 +84,10 @@ def _plan(
         source_id=data.node_id,
         source_status=plans.status_of(state.nodes.get(data.node_id)),
         target=state.name_of_node(copy.node_id),
-        good_until=whole_second(copy.at_ms),
+        good_until=whole_second(copy.complete_until_ms(state.now_ms)),
         tasks=plans.service_tasks(state, volume_set),
         consequences=_consequences(state, volume_set, copy),
+        lossless=copy.in_sync,
     )
 
 
@@ -101,6 +102,10 @@ def _copy_to_use(
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
         detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
+        if standby is not None and standby.in_sync:
+            detail = (
+                f"its node {home} is {node.status.value}, so it can swap roles with its standby"
+            )
         if node.engine_down_at_ms:
             detail = f"Docker on {home} is down, but the volume's tasks may still be running there"
             hint = (
@@ -136,10 +141,12 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     name = volume_set.named_volumes[0]
     home, target = node_name(state, volume_set.node_id, name), state.nodes[copy.node_id]
     lines = [f"all writes after {format_time(copy.at_ms)} are abandoned"]
-    if is_last_copy(state, volume_set.node_id, copy):
+    if copy.in_sync or is_last_copy(state, volume_set.node_id, copy):
         moved = f"the data on {home} is set aside, and the tasks restart on {target.name}"
         warnings = plans.bind_mount_warnings(state, volume_set, target)
         kept = f"nothing is lost, because {home} sent a last copy when it shut down"
+        if copy.in_sync:
+            kept = "no acknowledged commit is lost, because the standby is in sync"
         return (kept, moved, *(f"warning: {one}" for one in warnings))
     if volume_set.node_id in state.nodes:
         if not state.storage.missing(volume_set.node_id, volume_set.names):

@@ -25,7 +25,7 @@ from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.diagnostics.volume_failures import describe_failure
-from cube.model.diagnostics.volume_standbys import describe_rescue
+from cube.model.diagnostics.volume_standbys import describe_copy, describe_rescue
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.job import DriverName, JobType, MountType
@@ -39,7 +39,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import StandbyCopy
 from cube.model.storage.volumes import is_common_host_path
-from cube.model.units import format_size, format_time
+from cube.model.units import format_size
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
@@ -112,7 +112,10 @@ async def plan_move(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    check_free_space(space, size_bytes)
+    copy = usable_copy(state, volume_set)
+    is_swap = copy is not None and copy.in_sync and copy.node_id == target.id
+    if not is_swap:
+        check_free_space(space, size_bytes)
     last_pass_s = (
         size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
     )
@@ -133,9 +136,12 @@ async def plan_move(
         tasks=service_tasks(state, volume_set, with_ended=False),
         size_bytes=None if used.unmeasured else size_bytes,
         free_bytes=space.free_bytes,
-        interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
+        interruption_max=None
+        if used.unmeasured or is_swap
+        else round(max(LAST_PASS_S, last_pass_s), 1),
         warnings=warnings,
         costs_majority=risk is not None,
+        swap=is_swap,
     )
 
 
@@ -276,15 +282,15 @@ def _standby_warnings(
         rescue = _rescue(state, volume_set)
         return (f"the standby is newer: {rescue}",) if rescue else ()
     return (
-        f"the standby on {state.name_of_node(copy.node_id)} is newer, and good until "
-        f"{format_time(copy.at_ms)}; cube volume failover {choice.reference} loses less",
+        f"the standby on {state.name_of_node(copy.node_id)} is newer, and {describe_copy(copy)}; "
+        f"cube volume failover {choice.reference} loses less",
     )
 
 
 def _newer_standby(state: ClusterState, volume_set: VolumeSet, at_ms: int) -> StandbyCopy | None:
     """Return the standby's copy of the volume set, if it is newer than `at_ms`."""
     copy = usable_copy(state, volume_set)
-    return copy if copy is not None and copy.at_ms > at_ms else None
+    return copy if copy is not None and (copy.in_sync or copy.at_ms > at_ms) else None
 
 
 def _owner_warnings(

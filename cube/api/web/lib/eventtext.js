@@ -53,11 +53,13 @@ const VOLUME = {
   volume_undo_copying: "is getting its earlier data back", volume_undo_done: "has its earlier data back", volume_undo_failed: "did not get its earlier data back",
   volume_missing: "has lost its data", volume_found: "is usable again", volume_set_aside: "was set aside", volume_adopted: "was taken over",
   volume_standby_assigned: "is getting a standby", volume_standby_ready: "has an up-to-date standby", volume_standby_failed: "could not be copied to its standby", volume_standby_ended: "no longer has a standby",
+  volume_standby_synced: "has a standby that is in sync", volume_standby_unsynced: "is unprotected, because its standby is out of sync",
 };
 const VOLUME_STEPS = new Set(["volume_move_holding", "volume_failover_holding", "volume_backup_copying", "volume_backup_done"]); // routine, and frequent with many volumes
 
 function ofVolume(event) {
   const words = { text: `The volume ${event.name} ${VOLUME[event.kind]}${by(event)}`, to: "volumes" };
+  if (event.kind === "volume_standby_unsynced") return { look: "warn", ...words };
   if (event.kind === "volume_failover_done") return { look: "warn", detail: event.message, ...words };
   return { look: /_(failed|missing)$/.test(event.kind) ? "bad" : /_(copying|holding)$/.test(event.kind) ? "wait" : "ok", ...words };
 }

@@ -37,7 +37,7 @@ async function confirmMove(volume, node) {
   const delay = plan.interruption_max == null ? "" : ` Copying should add at most ${duration(Math.max(1, plan.interruption_max))} to that.`;
   ask({
     title: `Move ${volume.name} to ${plan.target}`, button: "Move", danger: true, done: `${volume.name} is being moved.`, command: `cube volume move ${volume.reference} ${plan.target}`,
-    text: html`<div class="bones"><p><b>${list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will be copied from ${plan.source} to ${plan.target}.</p>
+    text: html`<div class="bones"><p><b>${list(plan.volumes)}</b>${plan.size_bytes != null && ` (${size(plan.size_bytes)})`} will ${plan.swap ? "move" : "be copied"} from ${plan.source} to ${plan.target}.${plan.swap && " The standby takes over, so nothing is copied unless the database has unlogged tables."}</p>
       ${plan.tasks.length > 0 && html`<p><b>${list(plan.tasks)}</b> will restart there.${delay}</p>`}<${Warnings} plan=${plan} /></div>`,
     run: () => api.post(pathOf(volume, "move"), { node }),
   });
@@ -109,8 +109,9 @@ function Backup({ volume }) {
 
 function Standby({ volume: { standby } }) {
   if (!standby) return html`<span class="soft">off</span>`;
+  if (standby.reason && !standby.outlook) return html`<${State} look=${standby.problem ? "warn" : "wait"} word="not in sync" /> <span class="soft">${standby.problem || standby.reason}</span>`;
   const word = !standby.outlook && (STANDBY_WORDS[standby.status] || (standby.problem && "cannot take over"));
-  return html`${word && html`<${State} look="warn" word=${word} /> `}${standby.good_until && html`${standby.copy_node}, <${Ago} at=${standby.good_until} />`}
+  return html`${word && html`<${State} look="warn" word=${word} /> `}${standby.in_sync ? `${standby.copy_node}, in sync${standby.lag_bytes ? `, ${size(standby.lag_bytes)} to replay` : ""}` : standby.good_until && html`${standby.copy_node}, <${Ago} at=${standby.good_until} />`}
     ${standby.status === "starting" && html`<span class="soft">${standby.node}, making the first copy</span>`}${word && html` <span class="soft">${standby.problem}</span>`}`;
 }
 
@@ -136,9 +137,13 @@ function Measure({ node, copies, onSizes }) {
 function loss({ backup, standby, unchanged }) {
   if (unchanged) return "lose nothing";
   const at = standby?.good_until;
+  const utc = (time) => `${time.slice(0, 19).replace("T", " ")} UTC`;
+  const who = standby?.keeps_quorum === false ? "no quorum, so no failover" : "Cube asks first";
+  if (standby?.in_sync) return `in sync: lose nothing${standby.automatic ? "" : `; ${who}`}`;
+  if (standby?.unprotected_since && !standby.outlook) return `unprotected since ${utc(standby.unprotected_since)}`;
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
-  if (standby.outlook) return `lose writes after ${at.slice(0, 19).replace("T", " ")} UTC`;
-  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : standby.keeps_quorum === false ? "no quorum, so no failover" : "Cube asks first"}`;
+  if (standby.outlook) return `lose writes after ${utc(at)}`;
+  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : who}`;
 }
 
 function Running({ operation }) {

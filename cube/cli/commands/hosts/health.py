@@ -74,7 +74,12 @@ def regressions(now: Health, before: Health) -> Iterator[str]:
     for job, name, healthy, wanted in _short_groups(now):
         if healthy < (wanted := min(wanted, served.get((job, name), 0))):
             yield f"{job}/{name} has {healthy} of {wanted} healthy tasks"
-    known = {finding.key for finding in before.findings}
+    # A standby that was still being seeded is worth waiting for, unlike one that had a problem.
+    known = {
+        one.key
+        for one in before.findings
+        if not (one.expected and one.code == FindingCode.STANDBY_BEHIND)
+    }
     for finding in now.findings:
         is_network = (finding.code, finding.subject) == (FindingCode.WARNING, Topic.NETWORK)
         if finding.key not in known and (is_network or finding.code == FindingCode.STANDBY_BEHIND):

@@ -87,7 +87,9 @@ def interruptions(
         job = jobs.get(task.job)
         if task.node_name != plan.node or task.job == INGRESS_JOB:
             continue
-        if job is None or _ends_by_itself(task, job):
+        if task.standby:
+            fate = "stopped, which leaves its database unprotected for a while"
+        elif job is None or _ends_by_itself(task, job):
             fate = f"stopped unless finished within {format_duration(DEADLINE_S * 1000)}"
         elif moves.get(task.name):
             fate = "down while its volumes move"
@@ -160,7 +162,7 @@ def _drain(settings: Settings, step: Step) -> None:
 
 def _finishing(client: Client, node_id: str) -> list[str]:
     jobs = {job.name: job for job in client.jobs()}
-    live = (task for task in client.tasks(node=node_id) if task.state not in ENDED)
+    live = (one for one in client.tasks(node=node_id) if not (one.state in ENDED or one.standby))
     return sorted(task.name for task in live if _ends_by_itself(task, jobs.get(task.job)))
 
 

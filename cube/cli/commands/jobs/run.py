@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 
 from cube.cli.app_addresses import print_answers
+from cube.cli.commands.jobs.databases import note_databases
 from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.plan_lose import note_risks
 from cube.cli.commands.jobs.run_directory import run_here
@@ -335,6 +336,7 @@ def _advise(client: Client, job: JobView, *, is_submitted: bool) -> None:
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
     if is_submitted:
+        note_databases(client, job)
         note_risks(client, job.name)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
 

@@ -1,0 +1,286 @@
+"""Tests for what users are told about PostgreSQL standbys, through the real API and commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+import pytest
+
+from cube.api.attention import ANNOUNCE_FAILOVER_MS, findings, shown
+from cube.api.handlers.storage import plans
+from cube.api.slots import SlotsOfJobs
+from cube.cli.commands.hosts import health
+from cube.cli.commands.jobs.databases import note_databases
+from cube.client.client import Client
+from cube.manager.forecast import forecast, forecast_job
+from cube.model import commands as c
+from cube.model.cluster import Node
+from cube.model.diagnostics.forecast import Surroundings
+from cube.model.diagnostics.volume_standbys import SEED_GRACE_MS
+from cube.model.findings import Finding, FindingCode, describe
+from cube.model.ids import TaskId
+from cube.model.job import DriverName, JobSpec, VolumeOptions
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Done
+from cube.model.resources import Resources
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.streams import (
+    Database,
+    RecordStream,
+    ReleaseCommits,
+    StartStandbyTask,
+    StreamStep,
+)
+from cube.model.units import format_time
+from cube.model.views.forecast import GroupForecastView
+from cube.model.views.volumes import VolumeSpace
+from cube.scheduler.standby_room import Room
+from cube.scheduler.standby_warnings import warnings
+from cube.scheduler.why.standbys import standby_warnings
+from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, group, job, job_spec, node_facts
+from tests.support.command_line import cube
+from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.volume_operations import assign_standby, node_id, volumes
+
+POSTGRES = VolumeOptions(standby_ms=10_000, failover_after_ms=5_000, is_postgres=True)
+SERVER = Database(system_id="1", directory="/data", owner="70:70", port=5432, version=1)
+NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
+T = TypeVar("T")
+Machine = World | StandbyCluster
+
+
+async def with_client(api: Served, use: Callable[[Client], T]) -> T:
+    def run() -> T:
+        with Client([f"http://{api.address}"]) as client:
+            return use(client)
+
+    return await asyncio.to_thread(run)
+
+
+def record(world: Machine, step: StreamStep, **fields: object) -> None:
+    body = RecordStream(id=world.state.storage.standbys[-1].id, step=step)
+    assert world.do(msgspec.structs.replace(body, **fields)) == Done()
+
+
+def seed(world: Machine) -> None:
+    record(world, StreamStep.PREPARED, database=SERVER)
+    id_ = world.state.storage.standbys[-1].id
+    assert (
+        world.do(StartStandbyTask(id=id_, task_id=TaskId("f" * 12), previous=TaskId(""))) == Done()
+    )
+    record(world, StreamStep.REFILLING, number=1)
+    record(world, StreamStep.SEEDING, number=35)
+
+
+def sync(world: Machine) -> None:
+    seed(world)
+    world.now_ms += 1_000
+    record(world, StreamStep.FILLED, number=1)
+    record(world, StreamStep.IN_SYNC, number=world.state.storage.standbys[-1].round + 1)
+
+
+def release(world: Machine) -> None:
+    home = world.state.storage.standbys[-1].source
+    assert (
+        world.do(ReleaseCommits(node_id=home, name="data", copy_id="", has_waited=True)) == Done()
+    )
+
+
+def assigned(spec: JobSpec | None = None) -> StandbyCluster:
+    cluster = StandbyCluster(spec or database(options=POSTGRES), target="")
+    assert cluster.assign_standby("b") == Done()
+    return cluster
+
+
+def shop() -> World:
+    """Return a cluster whose database is on n2, with a new standby on n1."""
+    world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    spec = job_spec("shop", db={"driver": "docker", "image": "db", "ports": {}, "mounts": mounts})
+    world.running(msgspec.structs.replace(spec, volumes={"data": POSTGRES}), "n2")
+    assign_standby(world, "n2", "n1")
+    return world
+
+
+def finding(world: Machine, code: FindingCode, later_ms: int = 0) -> Finding | None:
+    found = findings(world.state, world.now_ms + later_ms, {}, SlotsOfJobs(), lambda *_: [])
+    return next((one for one in shown(found, None) if one.code is code), None)
+
+
+def voters(cluster: StandbyCluster, silent: str = "") -> Surroundings:
+    member = {name: cluster.state.nodes[cluster.node(name)].facts.member for name in "abc"}
+    return Surroundings(
+        voters=frozenset(member.values()), silent=frozenset(map(member.__getitem__, silent))
+    )
+
+
+def fate(cluster: StandbyCluster, node: str = "a", silent: str = "") -> GroupForecastView:
+    found = forecast(cluster.state, cluster.now_ms, voters(cluster, silent), cluster.node(node))
+    return found.hosts[0].jobs[0].groups[0]
+
+
+def test_standby_in_sync_is_never_late() -> None:
+    cluster = assigned()
+    sync(cluster)
+    assert finding(cluster, FindingCode.STANDBY_BEHIND, later_ms=86_400_000) is None
+
+
+def test_seeding_is_a_note_at_first_and_then_a_problem() -> None:
+    cluster = assigned()
+    since = format_time(cluster.now_ms)
+    seed(cluster)
+    early = finding(cluster, FindingCode.STANDBY_BEHIND)
+    late = finding(cluster, FindingCode.STANDBY_BEHIND, SEED_GRACE_MS + 1_000)
+    assert early is not None
+    assert late is not None
+    assert (early.is_expected, late.is_expected) == (True, False)
+    assert early.detail == f"unprotected since {since}: seeding b, 35% done"
+    assert describe(late).summary == "the database in volume data is unprotected"
+
+
+@pytest.mark.parametrize(
+    ("trouble", "words"),
+    [("slow", "b is catching up"), ("down", "b is down"), ("drain", "b is drained")],
+)
+def test_standby_that_falls_out_of_sync_is_a_problem_at_once(trouble: str, words: str) -> None:
+    cluster = assigned()
+    sync(cluster)
+    if trouble == "down":
+        cluster.down("b")
+    elif trouble == "drain":
+        cluster.do(c.SetDrain(cluster.node("b"), 60_000))
+    release(cluster)
+    found = finding(cluster, FindingCode.STANDBY_BEHIND)
+    assert found is not None
+    assert not found.is_expected
+    assert f"unprotected since {format_time(cluster.now_ms)}: {words}" in found.detail
+
+
+def test_lossless_failover_is_a_note_that_needs_no_acknowledgement() -> None:
+    cluster = assigned()
+    sync(cluster)
+    cluster.down("a")
+    assert (
+        "loses nothing, as the standby is in sync"
+        in standby_warnings(cluster.state, cluster.now_ms)[0]
+    )
+    cluster.fail_over()
+    found = finding(cluster, FindingCode.FAILED_OVER)
+    assert found is not None
+    assert found.is_expected
+    assert found.detail.endswith("no acknowledged commit was lost, because the standby was in sync")
+    assert describe(found).command == "cube volume history data"
+    assert finding(cluster, FindingCode.FAILED_OVER, ANNOUNCE_FAILOVER_MS + 1_000) is None
+
+
+def test_forecast_follows_the_standby_into_and_out_of_sync() -> None:
+    cluster = assigned()
+    assert fate(cluster).outcome == "stays_down"
+    sync(cluster)
+    cluster.now_ms += 3_600_000
+    assert (fate(cluster).outcome, fate(cluster).loses_ms) == ("comes_back", None)
+    assert fate(cluster, "b").outcome == "stays_up"
+    assert "its commits wait" in fate(cluster, "b", silent="c").reason
+    release(cluster)
+    assert fate(cluster).reason == "the standby of volume data is not in sync: b is catching up"
+
+
+def test_room_is_kept_after_a_lossless_failover_until_the_task_is_placed() -> None:
+    need = Resources(3000, 0, 0)
+    cluster = assigned(database(options=POSTGRES, resources=need))
+    sync(cluster)
+    cluster.down("a")
+    cluster.fail_over()
+    assert Room(cluster.state).kept == {cluster.node("b"): need}
+
+
+def test_new_job_is_forecast_as_in_sync_unless_its_server_is_refused() -> None:
+    cluster = StandbyCluster(database(options=POSTGRES), target="")
+
+    def on_loss() -> GroupForecastView:
+        hosts = forecast_job(cluster.state, cluster.now_ms, voters(cluster), "db", None)
+        return next(one for one in hosts if one.node == "a").jobs[0].groups[0]
+
+    assert (on_loss().outcome, on_loss().loses_ms) == ("comes_back", None)
+    cluster.assign_standby("b")
+    record(cluster, StreamStep.REFUSED, failure=NO_PSQL)
+    assert on_loss().outcome == "stays_down"
+    assert "the image has no psql" in on_loss().reason
+
+
+def test_plan_names_the_volumes_that_do_not_fail_over_with_the_database() -> None:
+    groups = {
+        name: group(driver=DriverName.DOCKER, image=name, mounts=volumes(name))
+        for name in ("data", "uploads")
+    }
+    (line,) = warnings(assigned().state, job("shop", groups, volumes={"data": POSTGRES}))
+    assert "only the database fails over by itself, and not uploads;" in line
+
+
+@pytest.mark.parametrize(
+    ("image", "is_suggested"),
+    [("postgres:17", True), ("postgis/postgis", True), ("postgrest/postgrest", False)],
+)
+def test_long_freeze_of_postgres_suggests_replication(image: str, is_suggested: bool) -> None:
+    cluster = StandbyCluster(database(options=MANUAL, image=image))
+    late = standby_warnings(cluster.state, cluster.now_ms + 60_000)
+    cluster.round(FailureCode.FREEZE_TOO_LONG)
+    for (text,) in (late, standby_warnings(cluster.state, cluster.now_ms)):
+        assert ('standby = "postgres"' in text) == is_suggested
+
+
+async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync() -> None:
+    async with served(world := shop()) as api:
+        before = await with_client(api, health.read)
+        assert list(health.regressions(before, before)) == [
+            "the database in volume data is unprotected"
+        ]
+        sync(world)
+        assert not list(health.regressions(await with_client(api, health.read), before))
+
+
+async def test_volume_ls_shows_seeding_then_sync_and_replay_lag() -> None:
+    async with served(world := shop()) as api:
+        api.shared.volumes = FakeLocalVolumes()
+        seed(world)
+        listed = (await cube(api, "volume", "ls")).out
+        assert "seeding n1, 35% done" in listed
+        assert "unprotected since 20" in listed
+        record(world, StreamStep.FILLED, number=1)
+        record(world, StreamStep.IN_SYNC, number=3)
+        record(world, StreamStep.LAGGING, number=64 << 20)
+        listed = (await cube(api, "volume", "ls")).out
+        assert "n1, in sync, 64 MiB to replay" in listed
+        assert "in sync: lose nothing" in listed
+        assert "shop.db.standby" in (await cube(api, "ps")).out
+
+
+async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no_loss(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def full(_call: object, node: Node, _names: object) -> VolumeSpace:
+        return VolumeSpace(node=node.name, sizes={"data": 1 << 30}, files={}, free_bytes=0)
+
+    monkeypatch.setattr(plans, "space_of", full)
+    async with served(world := shop()) as api:
+        api.shared.volumes = FakeLocalVolumes()
+        sync(world)
+        assert "nothing is copied" in (await cube(api, "volume", "move", "data", "--dry-run")).out
+        world.do(c.SetNodeStatus(TERM, node_id(world, "n2"), NodeStatus.DOWN))
+        plan = (await cube(api, "volume", "failover", "data", "--dry-run")).out
+        assert "no acknowledged commit is lost" in plan
+        assert "abandoned" not in plan
+
+
+async def test_run_says_why_a_server_was_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    async with served(world := shop()) as api:
+        record(world, StreamStep.REFUSED, failure=NO_PSQL)
+        await with_client(api, lambda client: note_databases(client, client.job("shop")))
+    printed = capsys.readouterr().err
+    assert "warning: the standby of volume data has a problem: unprotected since" in printed
+    assert "the image has no psql" in printed
