@@ -181,10 +181,13 @@ def slot_history(
 def awaiting_address(past: SlotHistory, nodes: Mapping[NodeId, Node], now_ms: int) -> SlotHistory:
     """Delay the placement of a slot with data until its node has freed the last task's address.
 
-    The new task would otherwise get a second address, and its peers would count it twice.
+    The new task would otherwise get a second address, and its peers would count it twice. A lost
+    task is waited for even without an address, because it may still be writing to the data.
     """
     last = past.last
-    if past.verdict is not Next.PLACE or last is None or last.released or not last.number:
+    if past.verdict is not Next.PLACE or last is None or last.released:
+        return past
+    if not (last.number or (last.state is TaskState.LOST and last.desired is Desired.RUN)):
         return past
     node = nodes.get(last.node_id)
     if node is None or node.status is not NodeStatus.READY or last.is_given_up:
