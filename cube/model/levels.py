@@ -138,6 +138,7 @@ SINCE: dict[str, int] = {
     "Resources.assumed_cpu_milli": 5,
     "Resources.assumed_memory_bytes": 5,
     "SeenVolume": 5,
+    "SetAsideCopy.is_reusable": 5,
     "SetAsideCopy.is_unexamined": 5,
     "SetAsideCopy.lost": 5,
     "SetAsideCopy.series": 5,

@@ -9,7 +9,7 @@ from cube.model.ids import NodeId
 from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.lifecycle import TaskState
 from cube.model.one_offs import one_off_spec
-from cube.model.storage.operations import ADOPTED, OperationKind, SetAsideCopy, VolumeData
+from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
 from cube.model.storage.streams import LOG_PIPE, RUN_DIRECTORY
@@ -79,16 +79,15 @@ def _is_running(task: Task) -> bool:
 def reusable_copies(storage: Storage, data: VolumeData) -> dict[NodeId, SetAsideCopy]:
     """Return the volume's old copies that a standby may overwrite, by node.
 
-    These hold nothing that the current copy lacks: it took over from them by a move or a lossless
-    failover. A volume that Cube has only adopted is never changed.
+    A volume that Cube has only adopted is never changed.
     """
-    lossless = {(one.source, one.at_ms) for one in storage.failovers if one.is_lossless}
-    own = [one for one in storage.set_aside if (one.name, one.series) == (data.name, data.series)]
-    found: dict[NodeId, SetAsideCopy] = {}
-    for copy in own:
-        is_failover = copy.replaced_by is OperationKind.FAILOVER
-        if not (copy.expires or (is_failover and (copy.node_id, copy.at_ms) in lossless)):
-            found = {}  # since the earlier copies were set aside, the data has been replaced
-        elif copy.node_id != data.node_id and not copy.copy_id.startswith(ADOPTED):
-            found[copy.node_id] = copy
-    return {node_id: copy for node_id, copy in found.items() if not copy.lost}
+    if data.missing_since_ms:
+        return {}
+    being_read = {one.request.set_aside for one in storage.active()}
+    return {
+        copy.node_id: copy
+        for copy in storage.set_aside
+        if copy.is_reusable and (copy.name, copy.series) == (data.name, data.series)
+        if copy.node_id != data.node_id and copy.engine_name not in being_read
+        if not (copy.lost or copy.copy_id.startswith(ADOPTED))
+    }

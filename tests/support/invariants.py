@@ -376,6 +376,8 @@ def _volumes(state: ClusterState) -> list[str]:
         job = state.jobs.get(task.job_id)
         if not task.live or group is None or job is None or job.spec.is_everywhere(group):
             continue
+        if task.is_standby:  # it mounts a copy on another node
+            continue
         for record in records_of(task.group, task.slot, group):
             home = state.volume(job.volumes_id, *record)
             if home is None or home.node_id != task.node_id:

@@ -209,6 +209,9 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
     replaced may hold newer writes than the backup, so it is deleted only on request. A move's copy
     is also kept (`is_kept`) if the volume was restored or abandoned after the move.
+
+    `is_reusable` means that a streaming standby may overwrite the copy, because the current copy
+    took over from it without a loss, and has not been replaced or found missing since.
     """
 
     node_id: NodeId
@@ -220,6 +223,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     series: str = ""  # that of the volume whose data this was, if it is known
     lost: Contents = Contents.ABSENT  # what it should have held, if its data was missing
     is_unexamined: bool = False  # see cube.model.unchanged_files
+    is_reusable: bool = False
 
     @property
     def expires(self) -> bool:

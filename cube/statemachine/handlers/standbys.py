@@ -41,7 +41,7 @@ from cube.model.volume_sets import set_of, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import removals
-from cube.statemachine.handlers.volume_copies import put_data, set_aside
+from cube.statemachine.handlers.volume_copies import end_reuse, put_data, set_aside
 
 
 def change(draft: Draft, body: AssignStandby | EndStandby | RecordStandbyRound) -> Outcome:
@@ -61,6 +61,9 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
     copies: list[StandbyCopy] = []
     for old in draft.storage.standbys:
         is_replaced = old.source == body.source and not names.isdisjoint(old.names)
+        is_missing = is_replaced and draft.storage.missing(old.source, old.names)
+        if is_missing and (untouched := _untouched(draft, old)):
+            _set_aside(draft, untouched, ())
         others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
         if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
             # Commits wait for the old standby only until the home has heard of the new one.
@@ -172,13 +175,14 @@ def _end(draft: Draft, standby: Standby) -> Outcome:
 
 def set_copy_aside(draft: Draft, node_id: NodeId, name: str) -> None:
     """End the volume's standby, but keep its last good copy. The node then asks for a new one."""
+    end_reuse(draft, name)
     if standby := draft.storage.standby_of(node_id, name):
         _remove(draft, standby, keeps_copy=True)
 
 
 def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
-    if keeps_copy and standby.copy is not None:
-        _set_aside(draft, standby.copy, ())
+    for copy in filter(None, (standby.copy, _untouched(draft, standby)) if keeps_copy else ()):
+        _set_aside(draft, copy, ())
     _store(draft, [one for one in draft.storage.standbys if one is not standby])
     _announce(draft, standby, "ended")
 
@@ -287,7 +291,8 @@ def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
         }
         was_missing = draft.base.storage.missing(standby.source, standby.names)
         if was_missing or not _is_ready(draft, standby.source):
-            for copy in filter(None, (standby.copy, _salvage(draft, standby))):
+            copies = standby.copy, _salvage(draft, standby), _untouched(draft, standby)
+            for copy in filter(None, copies):
                 _set_aside(draft, copy, unchanged)
         if kept := _on_remaining_nodes(draft, _narrowed(standby, unchanged)):
             standbys.append(kept)
@@ -304,6 +309,18 @@ def _salvage(draft: Draft, standby: Standby) -> StandbyCopy | None:
         return None
     return StandbyCopy(
         node_id=standby.target, copy_id=standby.salvage_id, at_ms=draft.now_ms, names=standby.names
+    )
+
+
+def _untouched(draft: Draft, standby: Standby) -> StandbyCopy | None:
+    """Return the earlier home's copy that a streaming standby has taken, but not yet changed."""
+    stream = standby.stream
+    if stream is None or stream.fills or standby.has_own_copy or not draft.node(standby.target):
+        return None
+    if stream.copy_id == f"{standby.id}-a":
+        return None
+    return StandbyCopy(
+        node_id=standby.target, copy_id=stream.copy_id, at_ms=stream.since_ms, names=standby.names
     )
 
 

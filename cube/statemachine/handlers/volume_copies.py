@@ -70,8 +70,19 @@ def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
 
 def keep_moved_copies(draft: Draft, name: str) -> None:
     """Stop the copies left by this volume's moves from expiring; they may be the newest data."""
+    end_reuse(draft, name)
     copies = tuple(
         msgspec.structs.replace(copy, is_kept=True) if copy.name == name and copy.expires else copy
+        for copy in draft.storage.set_aside
+    )
+    if copies != draft.storage.set_aside:
+        draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
+
+
+def end_reuse(draft: Draft, name: str) -> None:
+    """Keep standbys from overwriting the volume's old copies, which the current one may not cover."""
+    copies = tuple(
+        msgspec.structs.replace(copy, is_reusable=False) if copy.name == name else copy
         for copy in draft.storage.set_aside
     )
     if copies != draft.storage.set_aside:

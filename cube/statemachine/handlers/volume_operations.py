@@ -64,6 +64,7 @@ from cube.statemachine.handlers.standbys import count_failed_failover, swap_role
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     drop_backups,
+    end_reuse,
     keep_moved_copies,
     put_data,
     put_placeholder,
@@ -455,7 +456,7 @@ def _switch(draft: Draft, operation: VolumeOperation) -> None:
             copy_id = earlier[name].copy_id
             others = tuple(one for one in draft.storage.set_aside if one is not earlier[name])
             draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
-        _replace_copy(draft, request, name, copy_id, is_mounted=bool(volume_set.records))
+        _replace_copy(draft, operation, name, copy_id, is_mounted=bool(volume_set.records))
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
     replace_tasks(draft, volume_set, _STOP_REASONS[request.kind])
@@ -518,9 +519,13 @@ def revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> Non
 
 
 def _replace_copy(
-    draft: Draft, request: StartVolumeOperation, name: str, copy_id: str, *, is_mounted: bool
+    draft: Draft, operation: VolumeOperation, name: str, copy_id: str, *, is_mounted: bool
 ) -> None:
+    request = operation.request
     old = draft.storage.data_of(request.source, name)
+    is_complete = operation.is_lossless or request.kind is OperationKind.MOVE
+    if not is_complete:
+        end_reuse(draft, name)
     if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
         keep_moved_copies(draft, name)
     if _relocates(request):
@@ -549,6 +554,7 @@ def _replace_copy(
         lost=old.lost,
         series=old.series if draft.level >= SINCE["SetAsideCopy.series"] else "",
         at_ms=draft.now_ms,
+        is_reusable=is_complete and old.is_replicated,
     )
     set_aside(draft, aside)
 

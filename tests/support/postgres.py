@@ -1,0 +1,25 @@
+"""Builders for the tests of `standby = "postgres"`."""
+
+from __future__ import annotations
+
+from cube.model.job import VolumeOptions
+from cube.postgres.core.servers import Server
+
+POSTGRES = VolumeOptions(standby_ms=10_000, failover_after_ms=5_000, is_postgres=True)
+# Those of the official image of PostgreSQL 15.
+_SETTINGS = {
+    "data_directory": "/var/lib/postgresql/data",
+    "fsync": "on",
+    "hba_file": "/var/lib/postgresql/data/pg_hba.conf",
+    "max_replication_slots": "10",
+    "max_wal_senders": "10",
+    "port": "5432",
+    "server_version_num": "150018",
+    "synchronous_commit": "on",
+    "synchronous_standby_names": "",
+    "wal_level": "replica",
+}
+
+
+def server(**settings: str) -> Server:
+    return Server(system_id="1", settings=_SETTINGS | settings, owner="999:999")

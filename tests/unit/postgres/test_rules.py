@@ -1,0 +1,104 @@
+"""Tests for the decisions on which servers can have a standby, and on how old copies are reused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.postgres.core.reuse import OldCopy, Refill, Source, refill_of, wal_offset
+from cube.postgres.core.servers import refusal
+from tests.support.postgres import server
+
+DATA = "/var/lib/postgresql/data"
+NAMES = "synchronous_standby_names"
+
+
+@pytest.mark.parametrize(
+    ("settings", "mounted_at"),
+    [
+        ({}, DATA),
+        ({}, f"{DATA}/"),
+        ({"data_directory": f"{DATA}/pgdata/"}, DATA),
+        ({"data_directory": "/var/lib/postgresql/18/docker"}, "/var/lib/postgresql"),
+        ({"server_version_num": "130000"}, DATA),
+        ({"wal_level": "logical"}, DATA),
+        ({NAMES: "cube_standby_3f9a"}, DATA),
+        ({"max_wal_senders": "4", "max_replication_slots": "3"}, DATA),
+    ],
+)
+def test_usual_servers_are_accepted(settings: dict[str, str], mounted_at: str) -> None:
+    assert refusal(server(**settings), mounted_at) is None
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "fsync=off",
+        "wal_level=minimal",
+        "synchronous_commit=off",
+        "synchronous_commit=local",
+        "synchronous_commit=remote_write",
+        f"{NAMES}=*",
+        f"{NAMES}=FIRST 1 (cube_standby_3f9a, own)",
+        "max_wal_senders=3",
+        "max_replication_slots=2",
+    ],
+)
+def test_unsafe_setting_is_named(setting: str) -> None:
+    name, _, value = setting.partition("=")
+    found = refusal(server(**{name: value}), DATA)
+    assert found == VolumeFailure(FailureCode.UNSAFE_SETTING, setting)
+
+
+@pytest.mark.parametrize(
+    ("settings", "facts", "code", "detail"),
+    [
+        ({"server_version_num": "120022"}, {}, "postgres_too_old", "12"),
+        ({"server_version_num": "90624"}, {}, "postgres_too_old", "9"),
+        ({"data_directory": f"{DATA}2"}, {}, "data_outside", f"{DATA}2"),
+        ({"data_directory": "/var/lib/postgresql"}, {}, "data_outside", "/var/lib/postgresql"),
+        ({}, {"stray": f"{DATA}/pg_wal"}, "data_outside", f"{DATA}/pg_wal"),
+        ({}, {"is_standby": True}, "unsafe_setting", "standby.signal"),
+        ({}, {"fixed": (NAMES,)}, "unsafe_setting", f"{NAMES}="),
+        ({}, {"can_write_hba": False}, "unsafe_setting", f"hba_file={DATA}/pg_hba.conf"),
+    ],
+)
+def test_unsupported_server_is_refused(
+    settings: dict[str, str], facts: dict[str, Any], code: str, detail: str
+) -> None:
+    found = refusal(replace(server(**settings), **facts), DATA)
+    assert found == VolumeFailure(FailureCode(code), detail)
+
+
+def old_copy(timeline: int, checkpoint: str, segment: int, *, is_shut_down: bool) -> OldCopy:
+    wal_file = f"{timeline:08X}{segment:016X}"
+    return OldCopy("7", is_shut_down, timeline, wal_offset(checkpoint), wal_file)
+
+
+@pytest.mark.parametrize(
+    ("copy", "expected"),
+    [
+        pytest.param(None, Refill.SEED, id="empty"),
+        pytest.param(old_copy(2, "0/9000028", 9, is_shut_down=True), Refill.FOLLOW, id="swapped"),
+        pytest.param(old_copy(3, "0/A000028", 10, is_shut_down=True), Refill.FOLLOW, id="moved"),
+        pytest.param(old_copy(1, "0/4000028", 4, is_shut_down=True), Refill.SEED, id="WAL is gone"),
+        pytest.param(old_copy(2, "0/8000028", 8, is_shut_down=False), Refill.REWIND, id="crashed"),
+        pytest.param(old_copy(2, "0/90000A0", 9, is_shut_down=True), Refill.REWIND, id="at fork"),
+        pytest.param(old_copy(2, "1/28", 256, is_shut_down=True), Refill.REWIND, id="past fork"),
+        pytest.param(old_copy(4, "0/A000028", 10, is_shut_down=True), Refill.REWIND, id="promoted"),
+        pytest.param(old_copy(3, "0/A000028", 10, is_shut_down=False), Refill.SEED, id="killed"),
+        pytest.param(
+            old_copy(2, "0/9000028", 9, is_shut_down=True)._replace(system_id="8"),
+            Refill.SEED,
+            id="other database",
+        ),
+    ],
+)
+def test_old_copy_is_reused_only_as_far_as_it_shares_the_history(
+    copy: OldCopy | None, expected: Refill
+) -> None:
+    source = Source("7", 3, {1: 0x40000A0, 2: 0x90000A0}, "0000000000000008", 1 << 30)
+    assert refill_of(copy, source) is expected

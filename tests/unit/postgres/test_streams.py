@@ -1,0 +1,349 @@
+"""Tests for the state machine's part in the rules of cube.postgres.core.commits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from cube.model import commands as c
+from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.ids import TaskId
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Done, Outcome, Rejected
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    Contents,
+    FailureCode,
+    ForgetVolumeCopy,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.model.storage.standbys import EndStandby
+from cube.model.storage.streams import (
+    Database,
+    RecordStream,
+    ReleaseCommits,
+    StartStandbyTask,
+    Stream,
+    StreamStep,
+)
+from cube.model.storage.volumes import RelocateVolume
+from cube.scheduler.failovers import Blocker, failover_outlook
+from tests.support.failovers import StandbyCluster, database
+from tests.support.postgres import POSTGRES
+from tests.support.volume_operations import advance, complete, data_on, node_id, start
+
+OLD_HOME = "data on id-a"  # the Docker volume in which the database began
+
+
+def prepared(system_id: str) -> Database:
+    return Database(system_id=system_id, directory="/data", owner="9:9", port=5432, version=1)
+
+
+class Streaming(StandbyCluster):
+    """A cluster whose database runs on "a", with a standby on "b" that is in sync."""
+
+    def __init__(self) -> None:
+        super().__init__(database(options=POSTGRES), target="")
+        self.see("a", Contents.FILLED)
+        self.protect("a", "b")
+
+    @property
+    def stream(self) -> Stream:
+        assert self.standby.stream is not None
+        return self.standby.stream
+
+    def protect(self, home: str, target: str) -> None:
+        assert self.assign_standby(target, home) == Done()
+        self.prepare("1")
+        assert self.start_task(f"task-{target}") == Done()
+        assert self.record(StreamStep.REFILLING, 1) == Done()
+        assert self.record(StreamStep.FILLED, 1) == Done()
+        assert self.join() == Done()
+        self.roll()
+
+    def prepare(self, system_id: str) -> None:
+        found = prepared(system_id)
+        self.do(RecordStream(id=self.standby.id, step=StreamStep.PREPARED, database=found))
+
+    def start_task(self, id_: str, previous: str = "") -> Outcome:
+        ids = {"task_id": TaskId(id_), "previous": TaskId(previous)}
+        return self.do(StartStandbyTask(id=self.standby.id, **ids))
+
+    def record(self, step: StreamStep, number: int) -> Outcome:
+        return self.do(RecordStream(id=self.standby.id, step=step, number=number))
+
+    def join(self) -> Outcome:
+        return self.record(StreamStep.IN_SYNC, self.standby.round + 1)
+
+    def refill(self) -> Outcome:
+        return self.record(StreamStep.REFILLING, self.stream.fills + 1)
+
+    def release(self, *, is_final: bool = False) -> Outcome:
+        home = node_id(self, "a")
+        return self.do(ReleaseCommits(node_id=home, name="data", copy_id="", is_final=is_final))
+
+    def see(self, home: str, contents: Contents) -> None:
+        seen = SeenVolume("data", data_on(self, home).engine_name, contents)
+        self.do(ReportVolumes(self.node(home), seen=(seen,)))
+
+    def hold_swap(self) -> None:
+        assert start(self, "move", "a", "b") == Done()
+        self.do(AdvanceVolumeOperation("first1", OperationStep.HOLDING, is_swap=True))
+
+    def swap(self) -> None:
+        self.hold_swap()
+        advance(self, "done")
+        assert self.result == "done"
+        self.roll()
+
+    def begin_failover(self) -> None:
+        self.down("a")
+        assert start(self, "failover", "a", "b") == Done()
+
+    def lose_home(self) -> None:
+        """Fail over to "b", and let "a" return."""
+        self.down("a")
+        self.fail_over()
+        self.down("a", NodeStatus.READY)
+        self.roll()
+
+    def is_reused(self, home: str) -> bool:
+        """Assign a standby to "a", and return True if it may overwrite the old home's copy."""
+        assert self.assign_standby("a", home) == Done()
+        assert (self.stream.copy_id == "") != (OLD_HOME in self.set_aside())
+        return self.stream.copy_id == ""
+
+
+Action = Callable[[Streaming], object]
+
+
+@pytest.mark.parametrize("end", [Streaming.release, Streaming.refill])
+def test_delayed_claim_to_be_in_sync_is_rejected(end: Action) -> None:
+    cluster = Streaming()
+    cluster.release()
+    number = cluster.standby.round + 1
+    assert end(cluster) == Done()
+    cluster.record(StreamStep.FILLED, cluster.stream.fills)
+    assert isinstance(cluster.record(StreamStep.IN_SYNC, number), Rejected)
+    assert not cluster.standby.in_sync
+    assert cluster.join() == Done()
+
+
+def test_copy_that_is_being_refilled_is_not_offered() -> None:
+    cluster = Streaming()
+    cluster.refill()
+    assert isinstance(cluster.record(StreamStep.FILLED, 1), Rejected)  # the earlier fill's
+    assert isinstance(cluster.record(StreamStep.REFILLING, 2), Rejected)
+    assert isinstance(cluster.join(), Rejected)
+    cluster.down("a")
+    assert isinstance(start(cluster, "failover", "a", "b"), Rejected)
+
+
+def test_refused_server_cannot_be_in_sync() -> None:
+    cluster = Streaming()
+    failure = VolumeFailure(FailureCode.UNSAFE_SETTING, "fsync=off")
+    cluster.do(RecordStream(id=cluster.standby.id, step=StreamStep.REFUSED, failure=failure))
+    cluster.release()
+    assert isinstance(cluster.join(), Rejected)
+    cluster.prepare("1")
+    assert cluster.join() == Done()
+
+
+def test_new_database_does_not_replace_the_copy_of_the_old_one() -> None:
+    cluster = Streaming()
+    cluster.prepare("2")
+    assert cluster.stream.refusal == VolumeFailure(FailureCode.OTHER_DATABASE)
+    assert cluster.stream.database == prepared("1")
+
+
+@pytest.mark.parametrize("begin", [Streaming.begin_failover, Streaming.hold_swap])
+@pytest.mark.parametrize(
+    "change",
+    [
+        Streaming.release,
+        Streaming.refill,
+        lambda cluster: cluster.assign_standby("c"),
+        lambda cluster: cluster.do(EndStandby(cluster.standby.id)),
+    ],
+    ids=["release", "refill", "assign", "end"],
+)
+def test_standby_cannot_change_while_it_is_being_promoted(begin: Action, change: Action) -> None:
+    cluster = Streaming()
+    begin(cluster)
+    before = cluster.standby
+    assert isinstance(change(cluster), Rejected)
+    assert cluster.standby == before
+
+
+@pytest.mark.parametrize("switch", [Streaming.lose_home, Streaming.swap])
+def test_old_home_is_never_released(switch: Action) -> None:
+    cluster = Streaming()
+    switch(cluster)
+    assert isinstance(cluster.release(), Rejected)
+
+
+def test_home_that_returns_during_the_promotion_can_be_released() -> None:
+    cluster = Streaming()
+    cluster.begin_failover()
+    cluster.fence(silent_ms=0)
+    assert cluster.result == "holding"
+    cluster.down("a", NodeStatus.READY)
+    assert isinstance(advance(cluster, "done"), Rejected)
+    assert cluster.release() == Done()
+
+
+@pytest.mark.parametrize("end", [Streaming.release, lambda cluster: cluster.assign_standby("c")])
+def test_stale_copy_never_fails_over_by_itself(end: Action) -> None:
+    cluster = Streaming()
+    end(cluster)
+    cluster.down("a")
+    outlook = failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms)
+    assert outlook.blocker is Blocker.NOT_IN_SYNC
+    request = StartVolumeOperation(  # from a leader that has not heard of the change
+        id="first1",
+        kind=OperationKind.FAILOVER,
+        names=("data",),
+        source=cluster.node("a"),
+        target=cluster.node("b"),
+        is_automatic=True,
+    )
+    cluster.do(request)
+    cluster.fence()
+    assert cluster.result == "needs_consent"
+
+
+def test_swap_fails_unless_the_standby_is_in_sync() -> None:
+    cluster = Streaming()
+    cluster.release()
+    cluster.hold_swap()
+    assert cluster.result == "replication"
+
+
+def test_lossless_failover_does_not_block_the_next_one() -> None:
+    cluster = Streaming()
+    cluster.lose_home()
+    cluster.protect("b", "c")
+    cluster.down("b")
+    assert failover_outlook(cluster.state, cluster.volume_set("b"), cluster.now_ms).blocker is None
+
+
+def test_settings_are_remembered_until_the_home_has_removed_them() -> None:
+    cluster = Streaming()
+    cluster.release(is_final=True)  # delayed since the option was last off
+    cluster.do(EndStandby(cluster.standby.id))
+    cluster.release()
+    assert data_on(cluster, "a").is_replicated
+    cluster.release(is_final=True)
+    assert not data_on(cluster, "a").is_replicated
+
+
+def test_standby_has_one_task_at_a_time() -> None:
+    cluster = Streaming()
+    assert isinstance(cluster.start_task("second"), Rejected)
+    assert cluster.start_task("second", "task-b") == Done()
+    cluster.assign_standby("c")
+    assert [one.id for one in cluster.state.tasks.values() if one.is_standby and one.live] == []
+
+
+def test_standbys_task_ends_with_its_job() -> None:
+    cluster = Streaming()
+    cluster.do(c.DeleteJob("db"))
+    assert not any(one.live for one in cluster.state.tasks.values())
+    assert isinstance(cluster.start_task("second", "task-b"), Rejected)
+
+
+# The reuse of an old home's copy
+
+
+def test_old_home_is_reused_after_a_lossless_failover() -> None:
+    cluster = Streaming()
+    cluster.lose_home()
+    assert cluster.is_reused("b")
+
+
+def test_old_home_becomes_the_standby_in_a_swap() -> None:
+    cluster = Streaming()
+    cluster.swap()
+    assert (cluster.standby.target, cluster.stream.copy_id) == (cluster.node("a"), "")
+    assert not any(one.startswith("data on") for one in cluster.discarded())
+
+
+def test_old_home_is_kept_after_a_failover_that_gave_up_commits() -> None:
+    cluster = Streaming()
+    cluster.release()
+    cluster.lose_home()
+    assert not cluster.is_reused("b")
+
+
+def restore_and_delete_the_rest(cluster: Streaming) -> str:
+    complete(cluster, "restore", "b", "b", id_="second")
+    cluster.do(ForgetVolumeCopy(cluster.node("b"), "data.cube-standbyb-a"))
+    return "b"
+
+
+def restore_after_removal(cluster: Streaming) -> str:
+    cluster.remove_node("b")
+    complete(cluster, "restore", "b", "c", id_="second")
+    return "c"
+
+
+def lose_the_data(cluster: Streaming) -> str:
+    cluster.see("b", Contents.FILLED)
+    cluster.see("b", Contents.EMPTY)
+    assert data_on(cluster, "b").missing_since_ms
+    return "b"
+
+
+def lose_the_data_and_find_other_data(cluster: Streaming) -> str:
+    lose_the_data(cluster)
+    cluster.see("b", Contents.FILLED)
+    return "b"
+
+
+def lose_the_data_and_start_afresh(cluster: Streaming) -> str:
+    lose_the_data(cluster)
+    assert cluster.do(RelocateVolume("data", cluster.node("b"))) == Done()
+    return "b"
+
+
+LOSSES = (restore_after_removal, lose_the_data_and_find_other_data, lose_the_data_and_start_afresh)
+
+
+@pytest.mark.parametrize("lose", [*LOSSES, lose_the_data, restore_and_delete_the_rest])
+def test_old_home_is_kept_once_its_successor_is_lost(lose: Callable[[Streaming], str]) -> None:
+    cluster = Streaming()
+    cluster.lose_home()
+    assert not cluster.is_reused(lose(cluster))
+
+
+def lose_the_data_and_reassign(cluster: Streaming) -> None:
+    lose_the_data(cluster)
+    assert cluster.assign_standby("c", "b") == Done()
+
+
+@pytest.mark.parametrize("lose", [*LOSSES, lose_the_data_and_reassign])
+def test_untouched_old_home_is_set_aside_again_if_its_successor_is_lost(lose: Action) -> None:
+    cluster = Streaming()
+    cluster.swap()
+    lose(cluster)
+    assert OLD_HOME in cluster.set_aside() - cluster.discarded()
+
+
+def test_old_home_is_not_overwritten_while_it_is_restored_under_another_name() -> None:
+    cluster = Streaming()
+    cluster.lose_home()
+    request = StartVolumeOperation(
+        id="second",
+        kind=OperationKind.RESTORE,
+        names=("data",),
+        source=cluster.node("a"),
+        target=cluster.node("a"),
+        set_aside="data",
+        as_name="old",
+    )
+    assert cluster.do(request) == Done()
+    assert not cluster.is_reused("b")
