@@ -107,7 +107,7 @@ class _Watch:
         self._copy_id = state.storage.data_of(loop.node_id, name).copy_id
         self._standby_id = standby.id if (standby := _stream_of(state, loop.node_id, name)) else ""
         self._gate = Gate()
-        self._refusal: VolumeFailure | None = None
+        self._refusal = standby.stream.refusal if standby and standby.stream else None
         self._password = ""  # the one that the server has been given
 
     @property
@@ -128,10 +128,6 @@ class _Watch:
                     checkpoints.result()
                     checkpoints = None
                     self._gate.on_checkpointed()
-                is_due = now_ms() >= inspect_at_ms
-                if is_due:
-                    await self._inspect()
-                    inspect_at_ms = now_ms() + INSPECT_MS
                 seen = await self.primary.replication(name)
                 step = self._gate.next_step(
                     seen, self._standby, now_ms(), may_join=self._may_join()
@@ -142,7 +138,10 @@ class _Watch:
                     checkpoints = asyncio.create_task(self.primary.checkpoint())
                 elif step is not Step.WAIT:
                     await self._take(step, seen, name)
-                elif is_due:
+                elif now_ms() >= inspect_at_ms:
+                    # This comes last, so that its failures cannot keep commits waiting for ever.
+                    await self._inspect()
+                    inspect_at_ms = now_ms() + INSPECT_MS
                     await self._tidy(seen, name)
                 await asyncio.sleep(POLL_S if step is Step.WAIT else POLL_S / 4)
         finally:
