@@ -14,8 +14,8 @@ from cube.model.storage.operations import (
     VolumeOperation,
 )
 from tests.simulation.cluster import Cluster
-from tests.simulation.failover_oracle import Oracle
 from tests.simulation.faults import Faults
+from tests.simulation.volumes import Volumes
 
 STEP_WAIT_S = 50.0  # a fault stops waiting for a step of a failover after this long
 PAUSE_S_MAX = 8.0  # limits the mean time between two faults that are not aimed
@@ -28,7 +28,9 @@ Fault = Callable[["HostFaults", str], Iterator[None]]
 class HostFaults(Faults):
     """A fault injector whose faults each affect one given host."""
 
-    def __init__(self, cluster: Cluster, oracle: Oracle) -> None:
+    aimed_kinds: tuple[OperationKind, ...] = (OperationKind.FAILOVER,)
+
+    def __init__(self, cluster: Cluster, oracle: Volumes) -> None:
         super().__init__(cluster)
         self._oracle = oracle
         self._steps: dict[tuple[str, OperationStep], asyncio.Event] = {}
@@ -37,7 +39,7 @@ class HostFaults(Faults):
 
         def on_operation(operation: VolumeOperation) -> None:
             count(operation)
-            if operation.request.kind is OperationKind.FAILOVER:
+            if operation.request.kind in self.aimed_kinds:
                 for name in operation.request.names:
                     self._steps.pop((name, operation.step), asyncio.Event()).set()
 

@@ -52,7 +52,6 @@ class Oracle(Volumes):
         self.promises: dict[str, Promise] = {}  # by volume
         self.requested: set[str] = set()  # the ids of the failovers that a user asked for
         self.histories: dict[str, Times] = {}  # the writes that were not given up, by volume
-        self.homes: dict[str, str] = {}  # the host that made each volume's latest write
         self._diverged: dict[tuple[str, str], Diverged] = {}  # by host and Docker name
         self._errors: list[tuple[float, int]] = []  # when a timestamp was wrong, and by how much
         self.on_overwrite = lambda: self._check_standbys(cluster.watch.state)

@@ -147,18 +147,6 @@ class DatabaseOwner(Owner):
                 self._oracle.requested.add(request.id)
                 await self._propose(request)
 
-    def follow_rollouts(self) -> Iterator[str]:
-        """Yield a message for each open rollout, and accept rollbacks, which clock jumps cause."""
-        for found in self.cluster.watch.state.jobs.values():
-            if found.deployment is not None and found.deployment.is_open:
-                yield f"the rollout of {found.name} is not over"
-            elif found.deployment is not None and found.deployment.rolls_back:
-                self._want(found.spec)
-
-    async def start_stopped_jobs(self) -> None:
-        for name in [name for name, spec in self.wanted.items() if spec is None]:
-            await self._change_job(name)
-
 
 async def run_failover_scenario(
     cluster: Cluster, result: RunResult, rng: random.Random, rounds: int, _rests: bool
@@ -206,7 +194,7 @@ async def _drill(
     with faults.inject(rng.choice(SILENCES), home):
         began_s = cluster.time.now_s
         for volume in sorted(due_s, key=due_s.__getitem__):
-            await _wait(cluster, functools.partial(waiting, volume), began_s + due_s[volume])
+            await wait_for(cluster, functools.partial(waiting, volume), began_s + due_s[volume])
             cluster.counts["drill: automatic failover in time"] += 1
         until_s = cluster.time.now_s + SETTLE_S
         for volume in manual:
@@ -217,7 +205,7 @@ async def _drill(
                 await asyncio.sleep(5 * POLL_S)
 
 
-async def _wait(cluster: Cluster, problems: Callable[[], Iterable[str]], until_s: float) -> None:
+async def wait_for(cluster: Cluster, problems: Callable[[], Iterable[str]], until_s: float) -> None:
     while found := list(problems()):
         if cluster.time.now_s > until_s:
             cluster.fail("waiting in vain: " + "; ".join(found))
@@ -227,10 +215,10 @@ async def _wait(cluster: Cluster, problems: Callable[[], Iterable[str]], until_s
 async def _settle(cluster: Cluster, oracle: Oracle, owner: DatabaseOwner) -> None:
     since_s = cluster.time.now_s
     await owner.start_stopped_jobs()
-    await _wait(cluster, owner.follow_rollouts, since_s + SETTLE_S)
+    await wait_for(cluster, owner.follow_rollouts, since_s + SETTLE_S)
     await settle(cluster, [owner], since_s + SETTLE_S)
     since_s = cluster.time.now_s
-    await _wait(cluster, lambda: _unprotected(cluster, oracle, since_s), since_s + SETTLE_S)
+    await wait_for(cluster, lambda: _unprotected(cluster, oracle, since_s), since_s + SETTLE_S)
     await settle(cluster, [owner], since_s + SETTLE_S)
     while not all(one.is_acknowledged for one in cluster.watch.state.storage.failovers):
         await owner.acknowledge()

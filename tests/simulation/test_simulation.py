@@ -16,12 +16,14 @@ from tests.simulation.planted import (
     PLANTED_IN_OUTAGES,
     PLANTED_IN_VOLUMES,
 )
+from tests.simulation.planted_postgres import PLANTED_IN_POSTGRES
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
 SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
 FAILOVER_SEEDS = (1, 11)
+POSTGRES_SEEDS = (1, 2, 4)
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
@@ -79,6 +81,13 @@ def test_simulated_failovers_lose_only_the_announced_writes(seed: int) -> None:
     assert summary["happened"]["write: given up"] > 0
 
 
+@pytest.mark.parametrize("seed", POSTGRES_SEEDS)
+def test_simulated_postgres_loses_no_commit_and_comes_back_in_sync(seed: int) -> None:
+    code, summary, report = simulate("--postgres", "--seed", seed)
+    assert code == 0, report
+    assert summary["happened"]["failover: automatic, lossless"] > 0
+
+
 def test_simulated_outages_are_forecast_and_reported() -> None:
     code, summary, report = simulate("--outages", "--seeds", 3)
     assert code == 0, report
@@ -114,6 +123,15 @@ def test_simulator_detects_every_bug_injected_into_moves(name: str) -> None:
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_FAILOVERS])
 def test_simulator_detects_every_bug_injected_into_failovers(name: str) -> None:
     code, summary, _ = simulate("--failover", "--planted", name, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert summary["failed_seeds"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_POSTGRES])
+def test_simulator_detects_every_broken_rule_for_postgres(name: str) -> None:
+    code, summary, _ = simulate("--postgres", "--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]
 

@@ -111,6 +111,18 @@ class Owner(User):
             )
         )
 
+    def follow_rollouts(self) -> Iterator[str]:
+        """Yield a message for each open rollout, and accept rollbacks, which clock jumps cause."""
+        for found in self.cluster.watch.state.jobs.values():
+            if found.deployment is not None and found.deployment.is_open:
+                yield f"the rollout of {found.name} is not over"
+            elif found.deployment is not None and found.deployment.rolls_back:
+                self._want(found.spec)
+
+    async def start_stopped_jobs(self) -> None:
+        for name in [name for name, spec in self.wanted.items() if spec is None]:
+            await self._change_job(name)
+
     async def _propose(self, body: Body) -> None:
         """Propose the command once through a random node, ignoring outages and unknown outcomes."""
         name = self.rng.choice(sorted(self.cluster.hosts))

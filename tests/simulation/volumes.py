@@ -27,11 +27,11 @@ from cube.model.storage.operations import (
     engine_name,
 )
 from cube.model.storage.standbys import Standby
-from cube.ports.standbys import RoundResult
+from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import OnProgress, VolumeUsage
 from cube.volumes.core.standby_rounds import copied_set, may_run
 from cube.volumes.failovers import FailoverRunner
-from cube.volumes.moves import MoveRunner
+from cube.volumes.moves import MoveRunner, PullImage
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
@@ -51,6 +51,23 @@ ROUND_S = 4.0  # the longest time that a standby's round takes for one volume
 BREAK_CHANCE = 0.3  # probability that a step of a round fails on a host in Volumes.breaking
 
 
+@dataclasses.dataclass(frozen=True)
+class DataDirectory:
+    """The files of a simulated PostgreSQL server. Each record in `wal` is a unique number.
+
+    `forks` has the position at which it left each earlier timeline.
+    """
+
+    wal: tuple[int, ...] = ()
+    timeline: int = 1
+    forks: tuple[tuple[int, int], ...] = ()
+    waits_for: str = ""  # the setting synchronous_standby_names
+    password: str = ""  # that of Cube's role
+    slots: frozenset[str] = frozenset()
+    is_standby: bool = False
+    is_shut_down: bool = False
+
+
 @dataclasses.dataclass
 class Data:
     """The contents of one simulated Docker volume.
@@ -64,6 +81,7 @@ class Data:
     writes: int = 0
     is_whole: bool = False
     times_s: tuple[float, ...] = ()
+    database: DataDirectory | None = None
 
 
 class Volumes:
@@ -74,6 +92,9 @@ class Volumes:
         self.is_writing = True
         self.wedge_chance = WEDGE_CHANCE
         self.acknowledged: dict[str, int] = {}  # the number of writes, by lineage
+        self.homes: dict[
+            str, str
+        ] = {}  # the host of each volume's newest writer, if faults need it
         self.breaking: set[str] = set()  # the hosts on which many rounds break
         self.on_overwrite: Callable[[], None] = lambda: None  # called when a round begins to write
         self._counted: set[str] = set()
@@ -98,11 +119,15 @@ class Volumes:
         """Return an agent's loops, assembled as in cube.agent.volumes."""
         disk, node = Disk(self, agent.host), agent.node
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
+        promoter, database_loops = self.database_loops(agent, outside, disk, pull_image)
+        get_promoter = None if promoter is None else lambda: promoter
+        failover = FailoverRunner(disk=lambda: disk, pull_image=pull_image, promoter=get_promoter)
         move = MoveRunner(
             disk=lambda: disk,
             transfer=lambda request: Transfer(self, agent.host, request),
             pull_image=pull_image,
             clock=outside.time,
+            promoter=get_promoter,
         )
         standbys = StandbyLoop(
             node_id=node.id,
@@ -125,13 +150,22 @@ class Volumes:
             runners={
                 OperationKind.MOVE: move,
                 OperationKind.RESTORE: disk.restore,
-                OperationKind.FAILOVER: FailoverRunner(disk=lambda: disk, pull_image=pull_image),
+                OperationKind.FAILOVER: failover,
             },
             # Simulated transfers end long before the watchdog's timeout.
             is_serving=lambda _id: False,
         )
         by_name = {**loops.by_name(), "standbys": standbys.run}
-        return {name: run() for name, run in by_name.items()}
+        return {name: run() for name, run in by_name.items()} | dict(database_loops)
+
+    def database_loops(
+        self, agent: Agent, outside: Outside, disk: Disk, pull_image: PullImage
+    ) -> tuple[Promoter | None, Loops]:
+        """Return an agent's parts for `standby = "postgres"`, if the scenario has any."""
+        return None, {}
+
+    def check_expendable(self, host: Host, data: Data) -> None:
+        """Fail if the copy, which is about to be deleted or overwritten, must be kept."""
 
     async def ask(self, target: Host, node_id: NodeId, ask: Callable[[Agent], Awaitable[T]]) -> T:
         """Send a transfer's request from the target to the source node, or raise VolumeFailed."""
@@ -245,7 +279,7 @@ class Disk:
         if name in self.mounted:
             raise VolumeFailed(FailureCode.ENGINE, "volume is in use")
         self._volumes.cluster.note(f"{self._host.name} deletes {name}")
-        self._volumes.on(self._host).pop(name, None)
+        self._volumes.check_expendable(self._host, self._volumes.on(self._host).pop(name, Data()))
 
     async def is_in_use(self, name: str) -> bool:
         await self._engine()

@@ -15,6 +15,7 @@ from cube.model.outcome import Rejected
 from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.storage.standbys import RecordStandbyRound
+from cube.model.storage.streams import RecordStream, ReleaseCommits
 from cube.model.task import Task
 from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.rollout import settled_at_ms
@@ -283,6 +284,10 @@ def _describe(body: Body) -> str:
             return f"{body.node_id} is {body.status}: {body.reason}"
         case RecordStandbyRound():
             return f"round {body.round} of {body.id}: {body.copy or body.failure}"
+        case RecordStream():
+            return f"{body.step} {body.number} of {body.id} {body.failure or ''}"
+        case ReleaseCommits():
+            return f"{body.node_id} releases {body.name}{' for good' * body.is_final}"
         case _:
             return type(body).__name__
 

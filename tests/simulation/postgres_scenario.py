@@ -1,0 +1,209 @@
+"""A scenario that breaks the hosts of databases with `standby = "postgres"`.
+
+postgres_oracle.py checks that no commit is lost. This module checks that commits resume in time
+after a single failure, and that every database is writable and in sync again after any faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import random
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from cube.model.job import (
+    DriverName,
+    JobSpec,
+    MountSpec,
+    MountType,
+    UpdateOrder,
+    UpdatePolicy,
+    VolumeOptions,
+)
+from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from tests.simulation.cluster import Cluster
+from tests.simulation.failover_faults import SILENCES, HostFaults
+from tests.simulation.failover_scenario import HOSTS_MAX, wait_for
+from tests.simulation.postgres_oracle import Databases
+from tests.simulation.postgres_servers import Process
+from tests.simulation.scenario import SETTLE_S, RunResult, form, settle, storm
+from tests.simulation.volume_scenario import Drainer, Owner
+from tests.support.builders import group, job
+from tests.support.postgres import POSTGRES
+
+DATABASES = 3
+# How long commits may wait after the loss of one host. Both allow for an election.
+HOME_LOST_S, STANDBY_LOST_S = 25.0, 12.0
+TRAP_CHANCE = 0.4  # that a fault is aimed at a standby that is about to join
+
+
+class DatabaseOwner(Owner):
+    """A user who also turns the option off and on, rotates the key and fails over by hand."""
+
+    def __init__(self, cluster: Cluster, world: Databases) -> None:
+        super().__init__(cluster, "owner")
+        self._world = world
+
+    async def deploy(self) -> None:
+        for number in range(DATABASES):
+            await self.submit(self._database(f"db{number}"))
+
+    def _database(self, name: str) -> JobSpec:
+        database = group(
+            driver=DriverName.DOCKER,
+            image="postgres",
+            mounts=(MountSpec(MountType.VOLUME, f"/{name}", name),),
+            env={"FAKE_IGNORE_SIGTERM": self.rng.choice("001")},
+            update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, min_healthy_ms=0),
+        )
+        return job(name, {"g": database}, volumes={name: POSTGRES})
+
+    async def act(self) -> None:
+        name = self.rng.choice(sorted(self.specs))
+        common = ("swap", "swap", "swap", "cancel", "change", "fail over")
+        match self.rng.choice((*common, *common, "move", "restore", "option", "key")):
+            case "swap":
+                await self._promote(name, OperationKind.MOVE)
+            case "fail over":
+                await self._promote(name, OperationKind.FAILOVER)
+            case "move":
+                await self.start(OperationKind.MOVE)
+            case "restore":
+                await self.start(OperationKind.RESTORE)
+            case "cancel":
+                await self.cancel()
+            case "key":
+                self._world.key += 1
+            case "option" if spec := self.wanted[name]:
+                other = VolumeOptions(standby_ms=self.rng.choice((0, 10_000)))
+                options = other if spec.volumes[name].is_postgres else POSTGRES
+                await self.submit(replace(spec, volumes={name: options}))
+            case _:
+                await self._change_job(name)
+
+    async def _promote(self, name: str, kind: OperationKind) -> None:
+        for standby in self.cluster.watch.state.storage.standbys:
+            if name in standby.names:
+                id_ = f"{self.rng.getrandbits(48):012x}"
+                self._world.requested.add(id_)
+                target = standby.copy.node_id if standby.copy else standby.target
+                await self._propose(
+                    StartVolumeOperation(
+                        id=id_, kind=kind, names=(name,), source=standby.source, target=target
+                    )
+                )
+
+    async def turn_option_on(self) -> None:
+        for name, spec in list(self.specs.items()):
+            if not spec.volumes[name].is_postgres:
+                await self.submit(replace(spec, volumes={name: POSTGRES}))
+
+
+class DatabaseFaults(HostFaults):
+    """A fault injector that also aims at swaps, and at the moment in which a standby joins."""
+
+    aimed_kinds = (OperationKind.FAILOVER, OperationKind.MOVE)
+
+    def __init__(self, cluster: Cluster, world: Databases) -> None:
+        super().__init__(cluster, world)
+        self._world = world
+
+    async def run(self, pause_s: float) -> None:
+        joining: asyncio.Queue[Process] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        self._world.on_checkpoint = lambda one: loop.call_soon(joining.put_nowait, one)  # type: ignore[assignment]
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(super().run(pause_s))
+            while True:
+                primary = await joining.get()
+                if self.rng.random() < TRAP_CHANCE:
+                    tasks.create_task(self._trap(primary))
+
+    async def _trap(self, primary: Process) -> None:
+        """Delay the claim that a standby is in sync, and meanwhile make it untrue."""
+        home, storage = primary.host, self.cluster.watch.state.storage
+        if (standby := storage.standby_of(home.node_id, primary.volume)) is None:
+            return
+        with self.inject(HostFaults.proposals_delayed, home.name):
+            await asyncio.sleep(self.rng.uniform(0.3, 2.0))
+        if self.rng.random() < 0.5:
+            with self.inject(HostFaults.agent_killed, home.name):
+                await asyncio.sleep(0.1)
+        if self.rng.random() < 0.4 and primary.is_alive:
+            self.cluster.counts["fault: slot lost"] += 1
+            primary.change(slots=frozenset())
+        else:
+            with self.inject(HostFaults.partition_of_host, standby.target.removeprefix("id-")):
+                await asyncio.sleep(self.rng.uniform(1, 30))
+
+
+async def run_postgres_scenario(
+    cluster: Cluster, result: RunResult, rng: random.Random, rounds: int, _rests: bool
+) -> None:
+    """Run the scenario. It has no idle periods, because the databases never rest."""
+    world = cluster.volumes = Databases(cluster)
+    for name in list(cluster.hosts)[HOSTS_MAX:]:
+        del cluster.hosts[name]
+    result.nodes = len(cluster.hosts)
+    await form(cluster)
+    owner, operator = DatabaseOwner(cluster, world), Drainer(cluster, "operator")
+    faults = DatabaseFaults(cluster, world)
+    await owner.deploy()
+    for _ in range(rounds):
+        await owner.turn_option_on()
+        await _settle(cluster, world, owner)
+        started_s = world.now_s
+        await _drill(cluster, world, faults, rng)
+        await storm([owner], operator, faults, rng, pause_s=(4, 20))
+        healed_s = world.now_s
+        await _settle(cluster, world, owner)
+        result.settled_s = max(result.settled_s, world.now_s - healed_s)
+        result.storm_s += world.now_s - started_s
+        result.commands = len(owner.acknowledged) + len(operator.acknowledged)
+
+
+async def _drill(
+    cluster: Cluster, world: Databases, faults: HostFaults, rng: random.Random
+) -> None:
+    """Silence one host of a healthy cluster, and require that all databases commit again in time."""
+    name = rng.choice(sorted(set(world.homes.values())))
+    moving = {volume for volume, home in world.homes.items() if home == name}
+    began_s = world.now_s
+
+    def waiting(volumes: set[str]) -> Iterator[str]:
+        for volume in sorted(volumes):
+            if world.homes[volume] == name or world.committed_s[volume] < began_s + 1:
+                yield f"{volume} has not resumed since the loss of {name}"
+
+    with faults.inject(rng.choice(SILENCES), name):
+        others = functools.partial(waiting, world.homes.keys() - moving)
+        await wait_for(cluster, others, began_s + STANDBY_LOST_S)
+        await wait_for(cluster, functools.partial(waiting, moving), began_s + HOME_LOST_S)
+        cluster.counts[f"drill: commits resumed in {int(world.now_s - began_s):02} s"] += 1
+
+
+async def _settle(cluster: Cluster, world: Databases, owner: DatabaseOwner) -> None:
+    until_s = world.now_s + SETTLE_S
+    await owner.start_stopped_jobs()
+    await wait_for(cluster, owner.follow_rollouts, until_s)
+    for _ in range(2):  # the first calm may be the one before a standby is reassigned
+        await settle(cluster, [owner], until_s)
+        await wait_for(cluster, lambda: _unprotected(cluster, world, owner), until_s)
+
+
+def _unprotected(cluster: Cluster, world: Databases, owner: DatabaseOwner) -> Iterator[str]:
+    storage = cluster.watch.state.storage
+    for operation in storage.active():
+        yield f"{operation.request.kind} {operation.id} is still {operation.step}"
+    for volume, home in world.homes.items():
+        node_id = cluster.hosts[home].node_id
+        standby = storage.standby_of(node_id, volume)
+        if world.now_s - world.committed_s.get(volume, 0.0) > 1:
+            yield f"{volume} does not commit"
+        if not owner.specs[volume].volumes[volume].is_postgres:
+            if storage.data_of(node_id, volume).is_replicated:
+                yield f"{volume} still has Cube's settings"
+        elif standby is None or not standby.in_sync:
+            yield f"{volume} is not in sync: {standby}"

@@ -1,0 +1,257 @@
+"""Simulated PostgreSQL servers, and the ports through which cube.postgres controls them.
+
+A server outlives the agent, and dies with its task. As in PostgreSQL, commits begin and cease to
+wait for a standby only once the checkpointer has read the setting. A position counts WAL records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+from cube.model.errors import VolumeFailed
+from cube.model.launch import Launch
+from cube.model.storage.operations import FailureCode
+from cube.model.task import Task
+from cube.postgres.core.commits import Replication
+from cube.postgres.core.interface import Following
+from cube.postgres.core.reuse import OldCopy, Source
+from cube.postgres.core.servers import Server
+from tests.simulation.host import Host
+from tests.simulation.volumes import BREAK_CHANCE, Data, DataDirectory, mounted
+from tests.support.postgres import server
+
+if TYPE_CHECKING:
+    from tests.simulation.postgres_oracle import Databases
+
+TCP_TIMEOUT_S = 10.0  # how long a primary goes on listing a standby that has vanished
+
+
+@dataclasses.dataclass(eq=False)
+class Process:
+    """A server in the container of `launch`. `login` is a standby's name and password."""
+
+    host: Host
+    launch: Launch
+    data: Data
+    login: tuple[str, str] | None = None
+    is_stopped: bool = False
+    is_waiting: bool = False  # the checkpointer's view of `waits_for`
+    reads_at_s: float = 0.0  # when the checkpointer next reads the setting
+    # The position that each standby has confirmed, and when it last answered.
+    senders: dict[str, tuple[int, float]] = dataclasses.field(default_factory=dict)
+
+    @property
+    def volume(self) -> str:
+        return next(iter(mounted(self.launch)))
+
+    @property
+    def files(self) -> DataDirectory:
+        assert self.data.database is not None, f"a server runs in an empty {self.volume}"
+        return self.data.database
+
+    @property
+    def is_alive(self) -> bool:
+        attempt = self.host.running().get(self.launch.task_id)
+        return attempt is not None and attempt.launch is self.launch and not self.is_stopped
+
+    def change(self, **changes: Any) -> None:
+        self.data.database = dataclasses.replace(self.files, **changes)
+
+    def flushed(self, name: str, now_s: float) -> int | None:
+        position, at_s = self.senders.get(name, (None, 0.0))
+        return position if now_s - at_s < TCP_TIMEOUT_S else None
+
+
+class _Exec:
+    """The commands that an agent runs in a task's container."""
+
+    def __init__(self, world: Databases, host: Host, task: Task) -> None:
+        self._world, self._host, self._task = world, host, task
+
+    async def _run(self, longest_s: float = 0.05) -> Launch:
+        """Let some time pass, and return the container unless a fault is in the way."""
+        await asyncio.sleep(longest_s * self._host.rng.random() ** 3)
+        attempt = self._host.running().get(self._task.id)
+        if self._host.tasks.engine_down or attempt is None:
+            raise VolumeFailed(FailureCode.ENGINE, "the container does not answer")
+        return attempt.launch
+
+    async def _write(self, longest_s: float = 0.05) -> Launch:
+        launch = await self._run(longest_s)
+        if self._host.disk.is_broken:
+            raise VolumeFailed(FailureCode.REPLICATION, "No space left on device")
+        return launch
+
+
+class FakePrimary(_Exec):
+    """A simulated implementation of cube.postgres.core.interface.Primary."""
+
+    _process: Process | None = None
+
+    async def open(self) -> bool:
+        self._process = self._world.process_in(await self._run(0.5))
+        return self._process is not None
+
+    async def _server(self, *, writes: bool = False) -> Process:
+        await (self._write() if writes else self._run())
+        if self._process is None or not self._process.is_alive:
+            raise VolumeFailed(FailureCode.REPLICATION, "the server has closed the connection")
+        return self._process
+
+    async def inspect(self) -> Server:
+        process = await self._server()
+        waits_for, directory = process.files.waits_for, f"/{process.volume}"
+        return server(synchronous_standby_names=waits_for, data_directory=directory)
+
+    async def prepare(self, password: str) -> None:
+        process = await self._server(writes=True)
+        if self._host.name in self._world.breaking:
+            raise VolumeFailed(FailureCode.REPLICATION, "a statement has failed")
+        process.change(password=password)
+
+    async def replication(self, name: str) -> Replication:
+        process = await self._server()
+        files, flushed = process.files, process.flushed(name, self._world.now_s)
+        is_there = flushed is not None
+        is_synchronous = is_there and files.waits_for == name
+        return Replication(
+            files.waits_for, len(files.wal), flushed, flushed or 0, is_there, is_synchronous
+        )
+
+    async def wait_for(self, name: str) -> None:
+        process, rng = await self._server(writes=True), self._host.rng
+        process.change(waits_for=name)
+        # A checkpointer that is busy flushing reads the setting much later.
+        delay_s = rng.uniform(0, 15 if name and rng.random() < 0.3 else 0.3)
+        process.reads_at_s = self._world.now_s + delay_s
+
+    async def checkpoint(self) -> None:
+        process = await self._server()
+        await asyncio.sleep(max(0.0, process.reads_at_s - self._world.now_s))
+        await self._server()
+        process.is_waiting = bool(process.files.waits_for)
+        self._world.on_checkpoint(process)
+
+    async def drop_slots(self, kept: str) -> None:
+        process = await self._server()
+        process.change(slots=process.files.slots & {kept})
+
+    async def undo_preparation(self) -> None:
+        (await self._server(writes=True)).change(password="")
+
+    async def close(self) -> None:
+        self._process = None
+
+
+class FakeReplica(_Exec):
+    """A simulated implementation of cube.postgres.core.interface.Replica."""
+
+    def __init__(self, world: Databases, host: Host, task: Task, login: tuple[str, str]) -> None:
+        super().__init__(world, host, task)
+        self._login = login
+
+    def _data(self, launch: Launch) -> Data:
+        return self._world.data_in(self._host, launch)
+
+    def _primary(self, launch: Launch) -> Process:
+        primary = self._world.primary_for(self._host, launch, self._login[1])
+        is_breaking = self._host.name in self._world.breaking
+        if primary is None or (is_breaking and self._host.rng.random() < BREAK_CHANCE):
+            raise VolumeFailed(FailureCode.REPLICATION, "cannot connect to the primary")
+        return primary
+
+    def _stop(self, launch: Launch) -> None:
+        if process := self._world.process_in(launch):
+            process.is_stopped = True
+            if primary := self._world.primary_for(self._host, launch, self._login[1]):
+                primary.senders.pop(self._login[0], None)
+
+    def _start(self, launch: Launch) -> bool:
+        if self._world.process_in(launch) is None and not self._host.disk.is_broken:
+            self._world.start(Process(self._host, launch, self._data(launch), self._login))
+        return self._world.process_in(launch) is not None
+
+    async def follow(self, *, asks_primary: bool) -> Following:
+        launch = await self._run(0.5)
+        if (files := self._data(launch).database) is None:
+            return Following.EMPTY
+        if not files.is_standby:
+            return Following.PROMOTED
+        condition = Following.IDLE if self._start(launch) else Following.STOPPED
+        if not asks_primary:
+            return condition
+        primary, name = self._primary(await self._run(0.5)), self._login[0]
+        waits_for = primary.files.waits_for
+        self._change(launch, waits_for=waits_for)
+        if name not in primary.files.slots:
+            return Following.LOST
+        is_active = primary.flushed(name, self._world.now_s) is not None
+        return Following.STREAMING if is_active else condition
+
+    def _change(self, launch: Launch, **changes: Any) -> None:
+        data = self._data(launch)
+        assert data.database is not None
+        data.database = dataclasses.replace(data.database, **changes)
+
+    async def reserve(self) -> Source:
+        launch = await self._run(0.5)
+        primary = self._primary(launch)
+        self._stop(launch)
+        primary.change(slots=primary.files.slots | {self._login[0]})
+        return Source("1", primary.files.timeline, dict(primary.files.forks), "", 1 << 20)
+
+    async def old_copy(self) -> OldCopy | None:
+        if (files := self._data(await self._run()).database) is None:
+            return None
+        return OldCopy("1", files.is_shut_down, files.timeline, len(files.wal) - 1, "")
+
+    async def _overwrite(self) -> Data:
+        launch = await self._write()
+        self._world.check_expendable(self._host, data := self._data(launch))
+        data.is_whole, data.database = False, None
+        return data
+
+    async def _fetch(self, data: Data, how: str) -> None:
+        primary = self._primary(await self._write())
+        files = dataclasses.replace(primary.files, slots=frozenset())
+        self._primary(await self._write(10.0))
+        data.lineage, data.database, data.is_whole = primary.data.lineage, files, True
+        self._world.cluster.counts[f"standby: {how}"] += 1
+
+    async def rewind(self) -> bool:
+        try:
+            await self._fetch(await self._overwrite(), "rewound")
+        except VolumeFailed:
+            return False
+        return True
+
+    async def erase(self) -> None:
+        await self._overwrite()
+
+    async def seed(
+        self, rate_bytes_per_s: int, on_percent: Callable[[int], Awaitable[None]]
+    ) -> None:
+        data = self._data(await self._write())
+        await on_percent(50)
+        await self._fetch(data, "seeded")
+
+    async def finish_fill(self) -> None:
+        self._change(await self._write(), is_standby=True, slots=frozenset())
+
+    async def has_unlogged_tables(self) -> bool:
+        await self._run()
+        return False
+
+    async def promote(self) -> None:
+        launch = await self._write(2.0)
+        if (files := self._data(launch).database) is None:
+            raise VolumeFailed(FailureCode.REPLICATION, "the standby's copy is empty")
+        if files.is_standby:
+            self._stop(launch)
+            forks = (*files.forks, (files.timeline, len(files.wal)))
+            self._change(launch, is_standby=False, timeline=files.timeline + 1, forks=forks)
+            self._change(launch, wal=(*files.wal, self._world.new_record()), is_shut_down=True)
+        self._change(await self._write(2.0), waits_for="")
