@@ -7,7 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.application.base_images import import_image
+from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.faults.cluster import Agent
+from tests.faults.databases import connect
 from tests.faults.postgres import VOLUME, Bank, new_bank
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
@@ -70,17 +73,31 @@ def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(ba
 
 
 def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> None:
-    bank.wait_until_in_sync()
+    home, _, _ = bank.wait_until_in_sync()
     repository = bank.team.checkout / "backups"
     repository.mkdir()
     bank.team.cube("cluster", "settings", f"volume_repository={repository}")
     with bank.writing():
-        bank.wait("the first backup is done", lambda: bank.volume().get("last_backup"))
-    bank.team.cube("volume", "backup", VOLUME)
+        before, began = bank.acknowledged.copy(), int(time.time())
+        bank.team.cube("volume", "backup", VOLUME)
+    with connect(bank.team.cluster.network.engine(home.number)) as engine:
+        assert list(engine.events(began, int(time.time()) + 1, {"event": "pause"})) == []
+    bank.acknowledged = before
     bank.sql("drop table ledger")
     bank.team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")
     bank.check_ledger()
+
+
+def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    assert "fsync=off" in bank.deploy("postgres", "-c fsync=off", code=2)
+    with bank.writing():
+        bank.sql("alter system set synchronous_commit = off", "select pg_reload_conf()")
+        bank.wait("it is reported", lambda: "synchronous_commit=off" in bank.team.cube("status"))
+        bank.wait("it is out of sync", lambda: not bank.volume()["standby"]["in_sync"])
+        bank.sql("alter system reset synchronous_commit", "select pg_reload_conf()")
+        bank.wait_until_in_sync()
 
 
 def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
@@ -93,4 +110,33 @@ def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
         )
         bank.wait("Cube's settings are gone", lambda: bank.sql(leftovers) == "||0")
         bank.wait_for_commit()
+    bank.check_ledger()
+
+
+def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
+    bank: Bank,
+) -> None:
+    team, cluster = bank.team, bank.team.cluster
+    team.cube("rm", "--purge", "--yes", "bank")
+    for agent in cluster.agents:
+        import_image(cluster.network.engine(agent.number), NEWEST, IMAGES)
+    team.cube("node", "cordon", "n3")  # so that only the old home can become the next standby
+    bank = Bank(team, NEWEST, VOLUME_PATH)
+    bank.deploy()
+    home, target, _ = bank.wait_until_in_sync()
+    bank.sql("alter system set work_mem = '7MB'")
+    bank.deploy(options="-c max_connections=200")
+    with bank.writing():
+        [copy] = cluster.network.engine_data(target.number).glob("volumes/bank_db*/_data/18/docker")
+        settings = copy / "postgresql.auto.conf"
+        bank.wait("the standby has the setting", lambda: "7MB" in settings.read_text())
+        bank.wait_until_in_sync()
+        bank.pull_plug(home)
+        bank.wait_for_commit()
+        bank.power_on(home)
+        assert bank.wait_until_in_sync()[:2] == (target, home)
+    assert (fills(home)[-1], bank.sql("show work_mem")) == ("rewind", "7MB")
+    team.cube("volume", "backup", VOLUME)
+    team.cube("volume", "restore", VOLUME, "--yes")
+    bank.sql("insert into ledger values (0)")
     bank.check_ledger()
