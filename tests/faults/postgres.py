@@ -25,7 +25,8 @@ T = TypeVar("T")
 
 VOLUME, PORT = "bank_db", 5432
 TIMEOUT_S = 180
-REPLY_TIMEOUT_S = 20
+REPLY_TIMEOUT_S = 8
+INSERT = "insert into ledger values ({}) returning pg_postmaster_start_time();\n"
 COMPOSE = """
 name: bank
 services:
@@ -50,6 +51,8 @@ class Bank:
     image: str = POSTGRES
     path: str = "/var/lib/postgresql/data"
     acknowledged: dict[int, float] = field(default_factory=dict)  # monotonic times, by number
+    # When each server acknowledged its first commit, and when it was sent its last, by start time.
+    _spans: dict[bytes, tuple[float, float]] = field(default_factory=dict)
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def deploy(self, standby: str = "postgres", options: str = "", code: int = 0) -> str:
@@ -57,9 +60,10 @@ class Bank:
         (self.team.checkout / "compose.yaml").write_text(text)
         return self.team.cube("run", "--yes", "compose.yaml", code=code)
 
-    def _psql(self, *arguments: str) -> subprocess.Popen[bytes]:
+    def _psql(self, *arguments: str, host: int = 0) -> subprocess.Popen[bytes]:
         network = self.team.cluster.network
-        login = f"host={network.address(self.team.command_host)} user=bank connect_timeout=2"
+        address = network.address(host or self.team.command_host)
+        login = f"host={address} user=bank connect_timeout=2"
         with network.outside():
             return subprocess.Popen(
                 ["psql", "-XqAt", "-v", "ON_ERROR_STOP=1", login, *arguments],
@@ -85,31 +89,33 @@ class Bank:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Keep inserting numbers, and record those whose commit is acknowledged."""
+        """Keep inserting numbers through every host, and record the acknowledged commits."""
         self.sql("create table if not exists ledger (n bigint primary key)")
         stopping = threading.Event()
-        thread = threading.Thread(target=self._write, args=[stopping])
-        thread.start()
+        hosts = [agent.number for agent in self.team.cluster.agents]
+        threads = [threading.Thread(target=self._write, args=[host, stopping]) for host in hosts]
+        for thread in threads:
+            thread.start()
         try:
             self.wait_for_commit()
             yield
         finally:
             stopping.set()
-            thread.join()
+            for thread in threads:
+                thread.join()
 
-    def _write(self, stopping: threading.Event) -> None:
-        while not stopping.wait(0.2):
-            with contextlib.suppress(BrokenPipeError), self._psql() as psql:
+    def _write(self, host: int, stopping: threading.Event) -> None:
+        while not stopping.wait(0.3):
+            with contextlib.suppress(BrokenPipeError), self._psql(host=host) as psql:
                 assert psql.stdin is not None and psql.stdout is not None
-                while not stopping.wait(0.02):
-                    number = next(self._numbers)
-                    psql.stdin.write(
-                        f"insert into ledger values ({number}) returning 1;\n".encode()
-                    )
+                while not stopping.wait(0.05):
+                    number, sent_at = next(self._numbers), time.monotonic()
+                    psql.stdin.write(INSERT.format(number).encode())
                     is_answered = select.select([psql.stdout], [], [], REPLY_TIMEOUT_S)[0]
-                    if not is_answered or psql.stdout.read(2) != b"1\n":
+                    if not is_answered or not (server := psql.stdout.readline()):
                         break
-                    self.acknowledged[number] = time.monotonic()
+                    self.acknowledged[number] = now = time.monotonic()
+                    self._spans[server] = self._spans.get(server, (now, 0))[0], sent_at
                 psql.kill()
 
     def wait_for_commit(self) -> None:
@@ -122,7 +128,9 @@ class Bank:
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
     def check_ledger(self) -> None:
-        """Assert that every acknowledged commit is there, and that the database is sound."""
+        """Assert that no commit is lost, that no two servers overlapped, and that the data is sound."""
+        for (_, last_at), (first_at, _) in itertools.pairwise(sorted(self._spans.copy().values())):
+            assert last_at < first_at, "two writers"
         acknowledged = set(self.acknowledged.copy())
         assert acknowledged <= set(map(int, self.sql("select n from ledger").split()))
         check = ("pg_amcheck", "-U", "bank", "--install-missing", "--heapallindexed", "bank")

@@ -1,0 +1,123 @@
+"""The faults of scripts/campaigns/postgres. Each one repairs the hosts before it returns."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import signal
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from tests.faults.cluster import Agent
+from tests.faults.postgres import VOLUME, Bank
+
+
+@dataclass
+class Strike:
+    """One fault. Its pauses are random, so that a second failure can fall on any step."""
+
+    bank: Bank
+    rng: random.Random
+    home: Agent
+    target: Agent
+
+    def pause(self, least_s: float, most_s: float) -> None:
+        time.sleep(self.rng.uniform(least_s, most_s))
+
+    @contextlib.contextmanager
+    def dead(self, agent: Agent) -> Iterator[None]:
+        self.bank.pull_plug(agent)
+        yield
+        self.bank.power_on(agent)
+
+    @contextlib.contextmanager
+    def cut(self, agent: Agent, *others: Agent) -> Iterator[None]:
+        """Cut a host off from the others, or from all. The clients can still reach it."""
+        cluster = self.bank.team.cluster
+        for other in others or [one for one in cluster.agents if one is not agent]:
+            cluster.network.cut(agent.number, other.number)
+            cluster.network.cut(other.number, agent.number)
+        yield
+        cluster.network.heal()
+
+    @contextlib.contextmanager
+    def frozen(self, agent: Agent) -> Iterator[None]:
+        agent.signal(signal.SIGSTOP)
+        yield
+        agent.signal(signal.SIGCONT)
+
+    def crash_agent(self, agent: Agent) -> None:
+        agent.kill()
+        self.bank.team.cluster.wait_ready(self.bank.team.cluster.start(agent))
+
+    def begin_swap(self) -> None:
+        self.bank.team.cube("volume", "move", "--detach", VOLUME, self.target.name)
+
+
+def home_dies(strike: Strike) -> None:
+    with strike.dead(strike.home):
+        strike.bank.wait_for_commit()
+
+
+def standby_dies(strike: Strike) -> None:
+    with strike.dead(strike.target):
+        strike.bank.wait_for_commit()
+
+
+def home_is_cut_off(strike: Strike) -> None:
+    with strike.cut(strike.home):
+        strike.pause(4, 12)
+
+
+def link_breaks(strike: Strike) -> None:
+    with strike.cut(strike.home, strike.target):
+        strike.pause(2, 10)
+
+
+def agent_freezes(strike: Strike) -> None:
+    with strike.frozen(strike.rng.choice([strike.home, strike.target])):
+        strike.pause(4, 12)
+
+
+def agent_crashes_in_failover(strike: Strike) -> None:
+    with strike.dead(strike.home):
+        strike.pause(5, 8)
+        strike.crash_agent(strike.target)
+        strike.bank.wait_for_commit()
+
+
+def both_die(strike: Strike) -> None:
+    first, second = strike.rng.sample([strike.home, strike.target], 2)
+    strike.bank.pull_plug(first)
+    strike.pause(0, 9)
+    with strike.dead(second):
+        strike.pause(0, 1)
+    strike.pause(0, 8)
+    strike.bank.power_on(first)
+
+
+def swap_is_interrupted(strike: Strike) -> None:
+    victim = strike.rng.choice([strike.home, strike.target])
+    strike.begin_swap()
+    strike.pause(0, 1.5)
+    if strike.rng.random() < 0.5:
+        strike.crash_agent(victim)
+    else:
+        with strike.dead(victim):
+            strike.pause(0, 8)
+
+
+KINDS: dict[str, Callable[[Strike], None]] = {
+    fault.__name__.replace("_", "-"): fault
+    for fault in (
+        home_dies,
+        standby_dies,
+        home_is_cut_off,
+        link_breaks,
+        agent_freezes,
+        agent_crashes_in_failover,
+        both_die,
+        swap_is_interrupted,
+    )
+}
