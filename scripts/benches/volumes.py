@@ -7,6 +7,9 @@ The standby part runs PostgreSQL under pgbench, alternately without rounds and w
 Its lag is the age of the good copy, whose time is rounded down to the second. The standby's host
 competes with the database for the processors, so the cost in commit rate is an upper bound.
 
+`--only postgres` measures `standby: postgres`: its commit rate beside that of no standby and of
+synchronous replication set up by hand, and the longest gaps between commits in swaps and failovers.
+
 The hosts share this machine's disk and processors, and their links have no bandwidth limit.
 """
 
@@ -20,6 +23,7 @@ import random
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -27,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from benches import _standbys
+from benches import _postgres, _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
@@ -35,6 +39,7 @@ from tests.faults.databases import JOB, VOLUME, Server, connect, servers_on
 from tests.faults.engines import why_no_engines
 from tests.faults.networked import TASK_LABEL, Networked, networked
 from tests.faults.networks import CLIENTS
+from tests.faults.postgres import new_bank
 from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 
 MB = 1_000_000
@@ -217,6 +222,16 @@ def measure_standbys(sizes_mb: list[int], pairs: int, *, has_reflinks: bool) -> 
         return {f"{size_mb} MB": bench.measure(size_mb, pairs) for size_mb in sizes_mb}
 
 
+def measure_postgres(size_mb: int, pairs: int) -> dict[str, Any]:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        contextlib.redirect_stdout(sys.stderr),
+        new_bank(Path(directory)) as bank,
+    ):
+        bank.timeout_s = TIMEOUT_S
+        return {f"{size_mb} MB": _postgres.measure(bank, size_mb, pairs)}
+
+
 def measure_archives(size_mb: int) -> dict[str, Any]:
     """Import a directory to the second node through the first, and export it again."""
     result: dict[str, Any] = {}
@@ -239,7 +254,7 @@ def main(args: list[str]) -> dict[str, Any]:
         "--size-mb", type=int, default=1_000, help="the size of the large file or database"
     )
     parser.add_argument("--files", type=int, default=100_000, help="the number of small files")
-    parser.add_argument("--only", choices=("moves", "backups", "standbys", "archives"))
+    parser.add_argument("--only", choices=("moves", "backups", "standbys", "archives", "postgres"))
     parser.add_argument("--pairs", type=int, default=2, help="phases with and without a standby")
     parser.add_argument("--reflinks", action="store_true", help="put the standby part on XFS")
     options = parser.parse_args(args)
@@ -247,6 +262,8 @@ def main(args: list[str]) -> dict[str, Any]:
         raise SystemExit(f"cannot simulate hosts: {reason}")
     if options.only == "archives":
         return measure_archives(options.size_mb)
+    if options.only == "postgres":
+        return measure_postgres(options.size_mb, options.pairs)
     result: dict[str, Any] = {}
     if options.only in (None, "standbys"):
         sizes_mb = sorted({min(100, options.size_mb), options.size_mb})

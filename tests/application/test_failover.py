@@ -84,6 +84,27 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
     team.cluster.check_logs()
 
 
+def test_every_note_survives_the_loss_of_the_host_with_a_streaming_standby(team: Team) -> None:
+    failover = (team.checkout / "compose.failover.yaml").read_text()
+    streaming = failover.replace("pgdata: *failover", "pgdata: {x-cube: {standby: postgres}}")
+    (team.checkout / "compose.failover.yaml").write_text(streaming)
+    team.cube("run", "--build", "-f", "compose.yaml", "-f", "compose.failover.yaml")
+    wait_for(
+        "every volume can fail over",
+        lambda: all(one["standby"]["automatic"] for one in volumes(team) if one["standby"]),
+        COMMAND_TIMEOUT_S,
+    )
+    [home] = [one for one in team.cluster.agents if one.name == volume(team)["node_name"]]
+    team.command_host = team.request_host = home.number % len(team.cluster.agents) + 1
+    with team.load():
+        wait_for("there are notes", lambda: len(team.acknowledged()) >= 10, COMMAND_TIMEOUT_S)
+        kill_and_wait_for_writes(team, home)
+    assert team.acknowledged().keys() <= set(team.get_json(PRODUCTION_PORT, "/notes"))
+    check = ("pg_amcheck", "-U", "notes", "--install-missing", "--heapallindexed", "notes")
+    team.cube("exec", "notes.db.0", "--", *check)
+    team.cluster.check_logs()
+
+
 def volumes(team: Team) -> list[dict[str, Any]]:
     found = team.cluster.agents[team.command_host - 1].try_get("/v1/volumes", 30)
     return found["items"] if found else []

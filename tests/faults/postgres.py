@@ -24,7 +24,6 @@ from tests.support.programs import require
 T = TypeVar("T")
 
 VOLUME, PORT = "bank_db", 5432
-TIMEOUT_S = 180
 REPLY_TIMEOUT_S = 8
 INSERT = "insert into ledger values ({}) returning pg_postmaster_start_time();\n"
 COMPOSE = """
@@ -50,6 +49,7 @@ class Bank:
     team: Team
     image: str = POSTGRES
     path: str = "/var/lib/postgresql/data"
+    timeout_s: float = 180
     acknowledged: dict[int, float] = field(default_factory=dict)  # monotonic times, by number
     # When each server acknowledged its first commit, and when it was sent its last, by start time.
     _spans: dict[bytes, tuple[float, float]] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Bank:
         def attempt() -> list[str]:
             with self._psql(*(f"--command={one}" for one in statements)) as psql:
                 try:
-                    output = psql.communicate(timeout=TIMEOUT_S)[0]
+                    output = psql.communicate(timeout=self.timeout_s)[0]
                 finally:
                     psql.kill()
             return [output.decode().strip()] if psql.returncode == 0 else []
@@ -159,7 +159,7 @@ class Bank:
 
     def wait(self, what: str, condition: Callable[[], T | None]) -> T:
         try:
-            return wait_for(what, condition, TIMEOUT_S)
+            return wait_for(what, condition, self.timeout_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.volume()}\n{self.team.cluster.logs()}") from None
 

@@ -35,6 +35,7 @@ class Strike:
     def cut(self, agent: Agent, *others: Agent) -> Iterator[None]:
         """Cut a host off from the others, or from all. The clients can still reach it."""
         cluster = self.bank.team.cluster
+        cluster.network.heal()  # which also creates the firewall's chain
         for other in others or [one for one in cluster.agents if one is not agent]:
             cluster.network.cut(agent.number, other.number)
             cluster.network.cut(other.number, agent.number)

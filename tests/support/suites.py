@@ -89,6 +89,9 @@ FEATURES = {
         "tests/e2e/jobs/test_large_projects.py::test_large_directories_are_sent_once_and_follow_edits_and_rollbacks"
     ),
     "standbys and failover": "tests/faults/test_volume_failovers.py",
+    "PostgreSQL's standby": (
+        "tests/faults/test_postgres_standby.py::test_no_commit_is_lost_when_the_homes_plug_is_pulled"
+    ),
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (
         "tests/e2e/test_onefile.py::test_single_file_runs_processes_and_containers_on_host_without_python"
