@@ -121,7 +121,7 @@ def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool
         lease = format_duration(min(one.lost_after_ms for one in leased))
         reason = f"its lease stops it after {lease} without a quorum"
     elif _waits_for_lost_standby(after, job, name):
-        reason = "its commits wait for the lost standby, which cannot be given up without a quorum"
+        reason = "its commits wait for the lost standby until there is a quorum"
     else:
         return None
     return Cause(reason, quorum_fix(after))

@@ -119,6 +119,7 @@ SINCE: dict[str, int] = {
     "NodeFacts.public": 5,
     "NoteTokenUse": 5,
     "NoteTxtRecords": 5,
+    "OneOff.standby_volume": 5,
     "OperationKind.IMPORT": 5,
     "OperationKind.UNDO": 5,
     "PathReport.mtus": 5,

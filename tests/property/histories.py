@@ -43,6 +43,7 @@ from cube.model.security.rotation import ResealedValue, RotationPhase
 from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
 from cube.model.storage import operations as v
 from cube.model.storage import standbys as sb
+from cube.model.storage import streams
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.task import Task
@@ -436,6 +437,17 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.RecordStandbyRound, id=OPERATIONS, round=st.integers(0, 2)),
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),
+        st.builds(streams.RecordStream, id=OPERATIONS, step=st.sampled_from(streams.StreamStep)),
+        st.builds(
+            streams.ReleaseCommits,
+            node_id=NODES,
+            name=VOLUMES,
+            copy_id=st.just(""),
+            is_final=st.booleans(),
+        ),
+        st.builds(
+            streams.StartStandbyTask, id=OPERATIONS, task_id=task_ids(), previous=st.just("")
+        ),
         st.builds(v.ClaimRepository, st.just(""), NODES),
         st.builds(v.RecordNewRepository, st.just("1d"), st.just(b"")),
         st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),

@@ -48,6 +48,7 @@ async def test_task_node_and_job_responses_have_the_documented_fields() -> None:
             "state", "desired", "health", "driver", "image", "handle", "address", "ports",
             "restarts", "exit_code", "oom_killed", "reason", "message", "created_at", "started_at",
             "finished_at", "history", "fence", "image_digest", "ip", "oom_kills", "checks", "one_off",
+            "standby",
         }  # fmt: skip
         assert found["name"] == "shop.web.0" and found["node_name"] == "n1"
         assert found["address"] == "10.0.0.1" and found["health"] is None

@@ -40,7 +40,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.VolumeOptions: (
         "",
         """backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move
-        standby_ms max_loss_ms failover_after_ms""",
+        standby_ms max_loss_ms failover_after_ms is_postgres""",
     ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits "
@@ -91,7 +91,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordDnsNames TakeOverRecords
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    LeaseAddress
+    LeaseAddress RecordStream ReleaseCommits StartStandbyTask
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 
