@@ -211,7 +211,7 @@ class _Watch:
             await self._release(is_final=True)
         elif (standby := self._standby) and standby.in_sync and standby.stream and seen.flushed:
             lag_bytes = max(0, seen.flushed - seen.replayed) // LAG_STEP_BYTES * LAG_STEP_BYTES
-            if lag_bytes != standby.stream.lag_bytes:
+            if lag_bytes != standby.stream.lag_bytes or standby.failed_failovers:
                 await self._record(StreamStep.LAGGING, number=lag_bytes)
 
     async def _release(self, *, has_waited: bool = False, is_final: bool = False) -> bool:

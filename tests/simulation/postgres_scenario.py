@@ -207,3 +207,5 @@ def _unprotected(cluster: Cluster, world: Databases, owner: DatabaseOwner) -> It
                 yield f"{volume} still has Cube's settings"
         elif standby is None or not standby.in_sync:
             yield f"{volume} is not in sync: {standby}"
+        elif standby.failed_failovers:
+            yield f"earlier failovers still count against {volume}"

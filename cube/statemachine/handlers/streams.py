@@ -91,7 +91,9 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
                 failed_failovers=0,
             )
         case StreamStep.LAGGING:
-            return replace(standby, stream=replace(stream, lag_bytes=body.number))
+            # The home is at work again, so its next outage gets new attempts to fail over.
+            stream = replace(stream, lag_bytes=body.number)
+            return replace(standby, stream=stream, failed_failovers=0)
         case StreamStep.REFILLING if body.number == stream.fills + 1:
             since_ms = draft.now_ms if standby.in_sync else stream.since_ms
             return replace(

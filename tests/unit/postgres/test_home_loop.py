@@ -6,9 +6,16 @@ import asyncio
 from unittest.mock import AsyncMock
 
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    VolumeFailure,
+)
 from cube.postgres.core.commits import Replication, standby_name
 from cube.postgres.home_loop import HomeLoop
+from cube.scheduler.failovers import failover_outlook
 from tests.fakes.cluster import FakeCluster
 from tests.support.postgres import server
 from tests.support.virtual_time import VirtualClock
@@ -16,12 +23,8 @@ from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
 
-@virtual
-async def test_commits_stop_waiting_for_a_dead_standby_although_the_preparation_fails() -> None:
-    cluster, primary = Streaming(), AsyncMock()
+async def watch_for_a_while(cluster: Streaming, primary: AsyncMock) -> None:
     primary.inspect.return_value = server(data_directory="/data")
-    primary.prepare.side_effect = VolumeFailed(FailureCode.REPLICATION, "permission denied")
-    primary.replication.return_value = Replication(standby_name(cluster.standby.id), position=1)
     loop = HomeLoop(
         node_id=cluster.node("a"),
         states=cluster,
@@ -33,5 +36,28 @@ async def test_commits_stop_waiting_for_a_dead_standby_although_the_preparation_
     running = asyncio.create_task(loop.run())
     await asyncio.sleep(5)
     running.cancel()
+
+
+@virtual
+async def test_commits_stop_waiting_for_a_dead_standby_although_the_preparation_fails() -> None:
+    cluster, primary = Streaming(), AsyncMock()
+    primary.prepare.side_effect = VolumeFailed(FailureCode.REPLICATION, "permission denied")
+    primary.replication.return_value = Replication(standby_name(cluster.standby.id), position=1)
+    await watch_for_a_while(cluster, primary)
     assert not cluster.standby.in_sync
     primary.wait_for.assert_awaited_with("")
+
+
+@virtual
+async def test_cancelled_failover_does_not_rule_out_those_after_the_homes_return() -> None:
+    cluster, primary = Streaming(), AsyncMock()
+    task = cluster.live("db")[0]
+    cluster.begin_failover()
+    cancelled = VolumeFailure(FailureCode.CANCELLED)
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.FAILED, cancelled))
+    cluster.down("a", NodeStatus.READY)
+    cluster.report(task, "running")
+    primary.replication.return_value = Replication(standby_name(cluster.standby.id), 1, 1, 1)
+    await watch_for_a_while(cluster, primary)
+    cluster.down("a")
+    assert failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms).blocker is None

@@ -40,7 +40,7 @@ OLD_HOME = "data on id-a"  # the Docker volume in which the database began
 
 
 def prepared(system_id: str) -> Database:
-    return Database(system_id=system_id, directory="/data", owner="9:9", port=5432, version=1)
+    return Database(system_id=system_id, directory="/data", owner="999:999", port=5432, version=1)
 
 
 class Streaming(StandbyCluster):
