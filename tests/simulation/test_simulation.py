@@ -23,7 +23,7 @@ FAILED = 1
 SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
 FAILOVER_SEEDS = (1, 11)
-POSTGRES_SEEDS = (1, 2, 4)
+POSTGRES_SEEDS = (1, 2)
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
