@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from playwright.async_api import expect
 
 from cube.model import commands as c
@@ -25,6 +26,8 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from tests.dashboard import sample
 from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
 from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.support.builders import job_spec
+from tests.support.shown_databases import POSTGRES, join, seed
 from tests.support.volume_operations import assign_standby, finish_failover, record_round
 
 pytestmark = [pytest.mark.root]
@@ -128,6 +131,27 @@ async def test_drain_dialog_names_the_volumes_that_move_along(tmp_path: Path) ->
         await page.get_by_role("button", name="Drain…").click()
         await expect(page.locator("dialog")).to_contain_text("Volumes that move along: shop_db.")
         await expect(page.locator("dialog")).not_to_contain_text("cannot move")
+
+
+async def test_page_shows_a_database_unprotected_until_its_standby_is_in_sync(
+    tmp_path: Path,
+) -> None:
+    world = sample.Sample({"office": 3})
+    db = {"driver": "docker", "image": "db", "ports": {}}
+    spec = job_spec(
+        "shop", db=db | {"mounts": [{"type": "volume", "source": "data", "target": "/d"}]}
+    )
+    world.running(replace(spec, volumes={"data": POSTGRES}), "off-2")
+    assign_standby(world, "off-2", "off-1")
+    seed(world)
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        api.shared.volumes = FakeLocalVolumes()
+        page = await browser.open(f"http://{api.address}/ui/volumes")
+        volumes = page.locator("section", has=page.locator("#volumes"))
+        await expect(volumes).to_contain_text("seeding off-1, 35% done")
+        await expect(volumes).to_contain_text("unprotected since")
+        join(world)
+        await expect(volumes).to_contain_text("in sync: lose nothing")
 
 
 async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-import msgspec
 import pytest
 
 from cube.api.attention import ANNOUNCE_FAILOVER_MS, findings, shown
@@ -21,17 +20,13 @@ from cube.model.cluster import Node
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.diagnostics.volume_standbys import SEED_GRACE_MS
 from cube.model.findings import Finding, FindingCode, describe
-from cube.model.ids import TaskId
-from cube.model.job import DriverName, JobSpec, VolumeOptions
+from cube.model.job import DriverName, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.streams import (
-    Database,
-    RecordStream,
     ReleaseCommits,
-    StartStandbyTask,
     StreamStep,
 )
 from cube.model.units import format_time
@@ -42,16 +37,14 @@ from cube.scheduler.standby_warnings import warnings
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
-from tests.support.builders import TERM, World, group, job, job_spec, node_facts
+from tests.support.builders import TERM, Machine, group, job
 from tests.support.command_line import cube
 from tests.support.failovers import MANUAL, StandbyCluster, database
-from tests.support.volume_operations import assign_standby, node_id, volumes
+from tests.support.shown_databases import POSTGRES, join, new_database, record, seed, sync
+from tests.support.volume_operations import node_id, volumes
 
-POSTGRES = VolumeOptions(standby_ms=10_000, failover_after_ms=5_000, is_postgres=True)
-SERVER = Database(system_id="1", directory="/data", owner="70:70", port=5432, version=1)
 NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
 T = TypeVar("T")
-Machine = World | StandbyCluster
 
 
 async def with_client(api: Served, use: Callable[[Client], T]) -> T:
@@ -60,28 +53,6 @@ async def with_client(api: Served, use: Callable[[Client], T]) -> T:
             return use(client)
 
     return await asyncio.to_thread(run)
-
-
-def record(world: Machine, step: StreamStep, **fields: object) -> None:
-    body = RecordStream(id=world.state.storage.standbys[-1].id, step=step)
-    assert world.do(msgspec.structs.replace(body, **fields)) == Done()
-
-
-def seed(world: Machine) -> None:
-    record(world, StreamStep.PREPARED, database=SERVER)
-    id_ = world.state.storage.standbys[-1].id
-    assert (
-        world.do(StartStandbyTask(id=id_, task_id=TaskId("f" * 12), previous=TaskId(""))) == Done()
-    )
-    record(world, StreamStep.REFILLING, number=1)
-    record(world, StreamStep.SEEDING, number=35)
-
-
-def sync(world: Machine) -> None:
-    seed(world)
-    world.now_ms += 1_000
-    record(world, StreamStep.FILLED, number=1)
-    record(world, StreamStep.IN_SYNC, number=world.state.storage.standbys[-1].round + 1)
 
 
 def release(world: Machine) -> None:
@@ -95,16 +66,6 @@ def assigned(spec: JobSpec | None = None) -> StandbyCluster:
     cluster = StandbyCluster(spec or database(options=POSTGRES), target="")
     assert cluster.assign_standby("b") == Done()
     return cluster
-
-
-def shop() -> World:
-    """Return a cluster whose database is on n2, with a new standby on n1."""
-    world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
-    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
-    spec = job_spec("shop", db={"driver": "docker", "image": "db", "ports": {}, "mounts": mounts})
-    world.running(msgspec.structs.replace(spec, volumes={"data": POSTGRES}), "n2")
-    assign_standby(world, "n2", "n1")
-    return world
 
 
 def finding(world: Machine, code: FindingCode, later_ms: int = 0) -> Finding | None:
@@ -235,7 +196,7 @@ def test_long_freeze_of_postgres_suggests_replication(image: str, is_suggested: 
 
 
 async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync() -> None:
-    async with served(world := shop()) as api:
+    async with served(world := new_database()) as api:
         before = await with_client(api, health.read)
         assert list(health.regressions(before, before)) == [
             "the database in volume data is unprotected"
@@ -245,14 +206,13 @@ async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync(
 
 
 async def test_volume_ls_shows_seeding_then_sync_and_replay_lag() -> None:
-    async with served(world := shop()) as api:
+    async with served(world := new_database()) as api:
         api.shared.volumes = FakeLocalVolumes()
         seed(world)
         listed = (await cube(api, "volume", "ls")).out
         assert "seeding n1, 35% done" in listed
         assert "unprotected since 20" in listed
-        record(world, StreamStep.FILLED, number=1)
-        record(world, StreamStep.IN_SYNC, number=3)
+        join(world)
         record(world, StreamStep.LAGGING, number=64 << 20)
         listed = (await cube(api, "volume", "ls")).out
         assert "n1, in sync, 64 MiB to replay" in listed
@@ -267,7 +227,7 @@ async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no
         return VolumeSpace(node=node.name, sizes={"data": 1 << 30}, files={}, free_bytes=0)
 
     monkeypatch.setattr(plans, "space_of", full)
-    async with served(world := shop()) as api:
+    async with served(world := new_database()) as api:
         api.shared.volumes = FakeLocalVolumes()
         sync(world)
         assert "nothing is copied" in (await cube(api, "volume", "move", "data", "--dry-run")).out
@@ -278,7 +238,7 @@ async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no
 
 
 async def test_run_says_why_a_server_was_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    async with served(world := shop()) as api:
+    async with served(world := new_database()) as api:
         record(world, StreamStep.REFUSED, failure=NO_PSQL)
         await with_client(api, lambda client: note_databases(client, client.job("shop")))
     printed = capsys.readouterr().err
