@@ -53,7 +53,7 @@ class Strike:
         self.bank.team.cluster.wait_ready(self.bank.team.cluster.start(agent))
 
     def begin_swap(self) -> None:
-        self.bank.team.cube("volume", "move", "--detach", VOLUME, self.target.name)
+        self.home.call("POST", f"/v1/volumes/{VOLUME}/move", {"node": self.target.name})
 
 
 def home_dies(strike: Strike) -> None:

@@ -55,6 +55,31 @@ def test_move_swaps_the_roles_without_a_copy(bank: Bank) -> None:
     bank.check_ledger()
 
 
+def test_rebooting_the_drained_hosts_in_turn_copies_no_whole_database(bank: Bank) -> None:
+    cluster = bank.team.cluster
+    with bank.writing():
+        for _ in range(2):
+            home, target, _ = bank.wait_until_in_sync()
+            bank.team.cube("node", "drain", "--yes", home.name)
+            bank.pull_plug(home)
+            bank.power_on(home)
+            bank.wait("all nodes are ready", lambda: cluster.all_ready(len(cluster.agents)))
+            bank.team.cube("node", "undrain", home.name)
+            assert bank.wait_until_in_sync()[:2] == (target, home)
+            assert fills(home)[-1] == "follow"
+    bank.check_ledger()
+
+
+def test_move_copies_a_database_whose_unlogged_table_a_swap_would_empty(bank: Bank) -> None:
+    _, target, _ = bank.wait_until_in_sync()
+    bank.sql("create unlogged table cache as select 1 as n")
+    files = bank.team.cluster.network.engine_data(target.number)
+    bank.wait("it is replayed", lambda: list(files.glob("volumes/bank_db*/_data/base/*/*_init")))
+    bank.team.cube("volume", "move", VOLUME, target.name)
+    assert bank.sql("select n from cache") == "1"
+    bank.sql("drop table cache")
+
+
 def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
     with bank.writing():
