@@ -274,11 +274,16 @@ class NodeVolumes:
             disk=lambda: self.disk, pull_image=pull_image, promoter=lambda: self.databases.target
         )
         backups = self.backups.runners(outside, lambda name: self.databases.base_backup(name))
+
+        async def undo(operation: RunningOperation) -> None:
+            await backup_runners.undo(operation, self.disk, pull_image)
+            await self.databases.detach(operation.request.set_aside)  # it may have been a standby
+
         return {
             OperationKind.MOVE: move,
             OperationKind.FAILOVER: failover,
             OperationKind.IMPORT: self._imports,
-            OperationKind.UNDO: lambda one: backup_runners.undo(one, self.disk, pull_image),
+            OperationKind.UNDO: undo,
             OperationKind.BACKUP: backups[OperationKind.BACKUP],
             OperationKind.RESTORE: self._detaching(backups[OperationKind.RESTORE]),
         }

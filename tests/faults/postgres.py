@@ -159,9 +159,11 @@ class Bank:
 
     def wait(self, what: str, condition: Callable[[], T | None]) -> T:
         try:
-            return wait_for(what, condition, self.timeout_s)
+            found = wait_for(what, condition, self.timeout_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.volume()}\n{self.team.cluster.logs()}") from None
+        assert found is not None
+        return found
 
     def pull_plug(self, agent: Agent) -> None:
         """Take the host off the network first, or its kernel would close connections politely."""

@@ -53,7 +53,13 @@ class Strike:
         self.bank.team.cluster.wait_ready(self.bank.team.cluster.start(agent))
 
     def begin_swap(self) -> None:
-        self.home.call("POST", f"/v1/volumes/{VOLUME}/move", {"node": self.target.name})
+        """Start a move to the standby's node, which is the default. The CLI would wait for it."""
+        headers = {"Content-Type": "application/json"}
+        with (
+            contextlib.closing(self.home.connection(self.bank.timeout_s)) as connection,
+            connection.fetch("POST", f"/v1/volumes/{VOLUME}/move", b"{}", headers) as response,
+        ):
+            assert response.status < 300, response.read()
 
 
 def home_dies(strike: Strike) -> None:
