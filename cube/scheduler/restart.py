@@ -187,7 +187,7 @@ def awaiting_address(past: SlotHistory, nodes: Mapping[NodeId, Node], now_ms: in
     last = past.last
     if past.verdict is not Next.PLACE or last is None or last.released:
         return past
-    if not (last.number or (last.state is TaskState.LOST and last.desired is Desired.RUN)):
+    if not last.number and last.state is not TaskState.LOST:
         return past
     node = nodes.get(last.node_id)
     if node is None or node.status is not NodeStatus.READY or last.is_given_up:

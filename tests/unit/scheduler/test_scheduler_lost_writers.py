@@ -21,3 +21,17 @@ def test_update_during_an_outage_stops_the_lost_task_before_it_starts_the_next()
     assert [task.desired for task in cluster.state.tasks.values()] == [Desired.STOP]
     cluster.roll()
     assert cluster.live("db")[0].version == 2
+
+
+def test_task_that_was_lost_before_it_could_stop_is_waited_for() -> None:
+    cluster = StandbyCluster(database(options=VolumeOptions()), target="")
+    (old,) = cluster.state.tasks.values()
+    cluster.submit(database(options=VolumeOptions(), env={"NEW": "1"}))
+    cluster.plan()
+    cluster.down("a")
+    cluster.down("a", NodeStatus.READY)
+    cluster.plan()
+    assert list(cluster.state.tasks) == [old.id]
+    cluster.report(old, "completed", exit_code=143, released=True)
+    cluster.plan()
+    assert cluster.live("db")[0].version == 2
