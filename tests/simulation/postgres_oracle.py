@@ -18,7 +18,7 @@ from cube.model.ids import TaskIds
 from cube.model.launch import Launch
 from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
-from cube.model.storage.streams import Database
+from cube.model.storage.streams import RUN_DIRECTORY, Database
 from cube.model.task import Task
 from cube.ports.standbys import Promoter
 from cube.postgres.core.commits import standby_name
@@ -29,7 +29,7 @@ from tests.simulation.agent import Agent
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import Host
 from tests.simulation.postgres_servers import FakePrimary, FakeReplica, Process
-from tests.simulation.volumes import Data, DataDirectory, Disk, Volumes, is_standby, mounted
+from tests.simulation.volumes import Data, DataDirectory, Disk, Volumes, mounted
 
 TICK_S = 0.25  # each primary commits once in this time
 FLUSH_CHANCE, SLOW_FLUSH_CHANCE = 0.6, 0.1  # that a standby catches up in a tick
@@ -38,6 +38,8 @@ Wal = tuple[int, ...]
 
 class Databases(Volumes):
     """Simulated volumes that each hold a PostgreSQL database."""
+
+    discards_mounted_copies = True
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
@@ -127,7 +129,7 @@ class Databases(Volumes):
 
     def on_task(self, host: Host, event: str, launch: Launch) -> None:
         ((volume, name),) = mounted(launch).items()
-        if is_standby(launch):
+        if any(mount.target == RUN_DIRECTORY for mount in launch.mounts):
             self.on(host).setdefault(name, Data())
         elif event == "started":
             self._start_primary(host, launch, volume, name)

@@ -27,7 +27,6 @@ from cube.model.storage.operations import (
     engine_name,
 )
 from cube.model.storage.standbys import Standby
-from cube.model.storage.streams import RUN_DIRECTORY
 from cube.ports.standbys import Promoter, RoundResult
 from cube.ports.volumes import OnProgress, VolumeUsage
 from cube.volumes.core.standby_rounds import copied_set, may_run
@@ -87,6 +86,8 @@ class Data:
 
 class Volumes:
     """The simulated volumes of all hosts, with checks that no writes are lost."""
+
+    discards_mounted_copies = False  # True if a copy may be given up while its task is stopping
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -240,10 +241,6 @@ def mounted(launch: Launch) -> dict[str, str]:
     return {name: launch.copy_of(name).engine_name for name in names}
 
 
-def is_standby(launch: Launch) -> bool:
-    return any(mount.target == RUN_DIRECTORY for mount in launch.mounts)
-
-
 class Disk:
     """A simulated implementation of cube.ports.volumes.VolumeDisk."""
 
@@ -280,10 +277,9 @@ class Disk:
 
     async def remove(self, name: str) -> None:
         is_in_use = await self.is_in_use(name)
-        launches = [attempt.launch for attempt in self._host.running().values()]
-        if any(name in mounted(one).values() and not is_standby(one) for one in launches):
+        if is_in_use and not self._volumes.discards_mounted_copies:
             self._volumes.cluster.fail(f"{self._host.name} deletes {name}, which is in use")
-        if is_in_use or name in self.mounted:  # an ended standby's task may still be stopping
+        if is_in_use or name in self.mounted:
             raise VolumeFailed(FailureCode.ENGINE, "volume is in use")
         self._volumes.cluster.note(f"{self._host.name} deletes {name}")
         self._volumes.check_expendable(self._host, self._volumes.on(self._host).pop(name, Data()))
