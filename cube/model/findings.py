@@ -37,9 +37,7 @@ class FindingCode(enum.StrEnum):
     TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
     TASKS_WAITING = "tasks_waiting"  # the job
     OUT_OF_MEMORY = "out_of_memory"  # the job
-    STANDBY_BEHIND = (
-        "standby_behind"  # the volume; `number` is 1 for a database that is not in sync
-    )
+    STANDBY_BEHIND = "standby_behind"  # the volume; `number` is 1 if a database is not in sync
     BACKUP_FAILED = "backup_failed"  # the volume
     BACKUP_LATE = "backup_late"  # the volume
     SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
@@ -216,7 +214,7 @@ def describe(finding: Finding) -> Description:
             if has_begun or (finding.code is FindingCode.FAILED_OVER and number):
                 command = f"cube volume history {subject}"
             elif finding.code is FindingCode.STANDBY_BEHIND and number:
-                summary = f"the database in volume {subject} is unprotected"
+                summary = f"the standby of the database in volume {subject} is not in sync"
             return Description(summary, detail, command, "volumes")
         case FindingCode.WARNING:
             summary, _, rest = detail.partition("; ")

@@ -16,7 +16,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.standby_tasks import database_task, mount_point, standby_task
+from cube.model.standby_tasks import asks_for_stream, database_task, mount_point, standby_task
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import (
@@ -37,6 +37,7 @@ POLL_S = 0.4
 RETRY_S = 1.0
 REFUSED_RETRY_S = 10.0
 INSPECT_MS = 5_000
+CLEARED_MARGIN_MS = 5_000  # the log's time is that of the release, which precedes the clearing
 STARTING_MS_MAX = 600_000  # after this, a server that has not answered is reported
 FAILURES_MAX = 3  # in a row; fewer may just be a server that is restarting
 LAG_STEP_BYTES = 64 << 20  # the replay lag is recorded in these steps, so that it rarely changes
@@ -108,6 +109,7 @@ class _Watch:
         self._standby_id = standby.id if (standby := _stream_of(state, loop.node_id, name)) else ""
         self._gate = Gate()
         self._refusal = standby.stream.refusal if standby and standby.stream else None
+        self._undone_at_ms = 0  # in cluster time
         self._password = ""  # the one that the server has been given
 
     @property
@@ -207,12 +209,24 @@ class _Watch:
             return
         await self.primary.drop_slots(name)
         if not name:
-            await self.primary.undo_preparation()
-            await self._release(is_final=True)
+            await self._finish()
         elif (standby := self._standby) and standby.in_sync and standby.stream and seen.flushed:
             lag_bytes = max(0, seen.flushed - seen.replayed) // LAG_STEP_BYTES * LAG_STEP_BYTES
             if lag_bytes != standby.stream.lag_bytes or standby.failed_failovers:
                 await self._record(StreamStep.LAGGING, number=lag_bytes)
+
+    async def _finish(self) -> None:
+        """Undo the preparation once the option is off, and then stop watching the database."""
+        state = self._loop.states.state
+        if asks_for_stream(state.jobs.get(self._task.job_id), self._name):
+            return  # the next standby has yet to be assigned
+        if not self._undone_at_ms:
+            await self.primary.undo_preparation()
+            self._undone_at_ms = state.now_ms + CLEARED_MARGIN_MS
+        # A round may have copied the old settings, and a failover would then bring them back.
+        standby = state.storage.standby_of(self._loop.node_id, self._name)
+        if standby is None or (standby.copy and standby.copy.at_ms > self._undone_at_ms):
+            await self._release(is_final=True)
 
     async def _release(self, *, has_waited: bool = False, is_final: bool = False) -> bool:
         return await self._propose(

@@ -82,8 +82,8 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bo
     wait_for(settings, operation, plan.tasks)
     moved = f"moved {volumes_named(plan.volumes)} to {plan.target}"
     settings.report.done(moved)
-    kept = "becomes its standby, or keeps the old data for a day" if plan.swap else "keeps the old data for a day"
-    note(f"{moved}; {plan.source} {kept}. next: cube volume ls")
+    kept = "" if plan.swap else f"; {plan.source} keeps the old data for a day"
+    note(f"{moved}{kept}. next: cube volume ls")
 
 
 def _print_move_plan(plan: MovePlan, apply_command: str) -> None:

@@ -101,7 +101,7 @@ def test_seeding_is_a_note_at_first_and_then_a_problem() -> None:
     assert late is not None
     assert (early.is_expected, late.is_expected) == (True, False)
     assert early.detail == f"unprotected since {since}: seeding b, 35% done"
-    assert describe(late).summary == "the database in volume data is unprotected"
+    assert describe(late).summary == "the standby of the database in volume data is not in sync"
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync(
     async with served(world := new_database()) as api:
         before = await with_client(api, health.read)
         assert list(health.regressions(before, before)) == [
-            "the database in volume data is unprotected"
+            "the standby of the database in volume data is not in sync"
         ]
         sync(world)
         assert not list(health.regressions(await with_client(api, health.read), before))
