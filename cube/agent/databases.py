@@ -23,7 +23,9 @@ from cube.ports.volumes import VolumeDisk
 from cube.postgres.adapters.primary import PsqlPrimary
 from cube.postgres.adapters.replica import ShellReplica
 from cube.postgres.adapters.task_shell import TaskShell
-from cube.postgres.core import scripts
+from cube.postgres.adapters.wal import wal_position
+from cube.postgres.core import archive, scripts
+from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import path_in_volume, refusal
 from cube.postgres.home_loop import HomeLoop
@@ -47,7 +49,7 @@ class NodeDatabases:
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
     staging: Callable[[], EngineStaging]
-    pull_image: Callable[[ClusterState, Task], Awaitable[object]]
+    pull_image: Callable[[ClusterState, Task], Awaitable[None]]
 
     def __post_init__(self) -> None:
         base = self.base
@@ -138,11 +140,21 @@ class NodeDatabases:
         if (free_bytes := await self.disk().free_bytes()) < needed_bytes:
             raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
         at_ms = self.base.time.now_ms()
+        before = await wal_position(primary.psql)
         async with contextlib.aclosing(primary.base_backup()) as chunks:
             await unpack(self.toolbox(), volume, chunks)
+        tags = self._archive_tags(name, before, await wal_position(primary.psql))
         path = path_in_volume(server.directory, mounted_at) or ""
         await self._run_tool(scripts.ARRANGE, volume, path, server.owner)
         await self.detach(volume)
         usage = await self.disk().usage(volume)
         sizes = {name: usage.size_bytes if usage else 0}
-        return StagedCopy(volumes={name: volume}, sizes=sizes, at_ms=at_ms, freeze_ms=0)
+        return StagedCopy(volumes={name: volume}, sizes=sizes, at_ms=at_ms, freeze_ms=0, tags=tags)
+
+    def _archive_tags(self, name: str, before: Position, after: Position) -> tuple[str, ...]:
+        """Return the tags that let a restore replay archived WAL on top of a base backup."""
+        state = self.base.feed.state
+        data = state.storage.data_of(self.base.node_id, name)
+        chain = before.chain(data.lineage)
+        base = archive.Base(chain, before.timeline, before.flushed, before.at_ms, after.at_ms)
+        return archive.owner_tag(name, data.series, app_of_volume(state, name)), base.tag

@@ -47,6 +47,7 @@ from cube.worker.image_prefetch import prefetch_image
 
 if TYPE_CHECKING:
     from cube.agent.databases import NodeDatabases
+    from cube.agent.wal_archives import NodeArchives
     from cube.volumes.adapters.toolbox import Toolbox
 
 
@@ -140,6 +141,18 @@ class NodeVolumes:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.databases.home.run())
             group.create_task(self.databases.target.run())
+
+    @functools.cached_property
+    def archives(self) -> NodeArchives:
+        from cube.agent.wal_archives import NodeArchives
+
+        return NodeArchives(self.databases, self.backups.repository)
+
+    async def _run_archives(self) -> None:
+        feed = self._base.feed
+        await feed.caught_up.wait()
+        await until(feed, lambda state: _has_archives(state.storage.data))
+        await self.archives.loop.run()
 
     def _detaching(self, fill: Runner) -> Runner:
         """Wrap a runner, so that a database in its new copies does not wait for an old standby."""
@@ -247,6 +260,7 @@ class NodeVolumes:
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
         by_name["volume standby rounds"] = standbys.run
         by_name["database standbys"] = self._run_databases
+        by_name["database archives"] = self._run_archives
         self.shutdown = OrderlyShutdown(
             node_id=node.id,
             states=outside.feed,
@@ -279,13 +293,18 @@ class NodeVolumes:
             await backup_runners.undo(operation, self.disk, pull_image)
             await self.databases.detach(operation.request.set_aside)  # it may have been a standby
 
+        async def restore(operation: RunningOperation) -> BackupRecord | None:
+            if operation.request.until_ms:
+                return await self.archives.restore(operation)
+            return await backups[OperationKind.RESTORE](operation)
+
         return {
             OperationKind.MOVE: move,
             OperationKind.FAILOVER: failover,
             OperationKind.IMPORT: self._imports,
             OperationKind.UNDO: undo,
             OperationKind.BACKUP: backups[OperationKind.BACKUP],
-            OperationKind.RESTORE: self._detaching(backups[OperationKind.RESTORE]),
+            OperationKind.RESTORE: self._detaching(restore),
         }
 
     async def close(self) -> None:
@@ -301,6 +320,11 @@ class NodeVolumes:
 @once_per_change
 def _has_databases(data: dict[str, VolumeData]) -> bool:
     return any(one.is_replicated for one in data.values())
+
+
+@once_per_change
+def _has_archives(data: dict[str, VolumeData]) -> bool:
+    return any(one.lineage for one in data.values())
 
 
 def _transfer_tls(base: Base) -> TransferTls | None:

@@ -48,7 +48,8 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     request, failure = operation.request, operation.failure
     name = request.names[0]
     target = _name_of(state, request.target, operation.target_name)
-    options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
+    at = rfc3339(request.until_ms) or request.snapshot[:8]
+    options = at and f" --at {at} --node {target}"
     options += request.as_name and f" --as {request.as_name}"
     if request.set_aside:  # the retry command names the old data, not the volume
         copy = state.storage.set_aside_with(request.target, request.set_aside).get(name)

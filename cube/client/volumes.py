@@ -73,6 +73,8 @@ class VolumeClient(BaseClient):
     def restore_volume(self, volume: str, plan: RestorePlan) -> OperationView:
         """Start the restore described by `plan`. It is rejected if the volume has since moved."""
         body = {"snapshot": plan.backup.snapshot, "node": plan.target, "as_name": plan.as_name}
+        if plan.until is not None:
+            body |= {"snapshot": "", "at": plan.until}
         path = _volume(f"{volume.partition('@')[0]}@{plan.source_id}", "restore")
         return self._write_json("POST", path, OperationView, body)
 

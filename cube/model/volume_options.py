@@ -121,3 +121,9 @@ def _pause_max_ms(of_job: list[VolumeOptions]) -> int:
     """
     default_ms = DEFAULT_OPTIONS.pause_max_ms
     return min({options.pause_max_ms for options in of_job} - {default_ms}, default=default_ms)
+
+
+def archives_wal(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the set is a database whose backups allow a restore to any second."""
+    options = options_of_set(state, volume_set)
+    return options.is_postgres and bool(options.backup_ms) and len(volume_set.names) == 1

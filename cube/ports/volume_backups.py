@@ -19,6 +19,7 @@ class StagedCopy(msgspec.Struct, frozen=True, kw_only=True):
     sizes: dict[str, int]  # the bytes of disk space that restoring each volume needs
     at_ms: int
     freeze_ms: int
+    tags: tuple[str, ...] = ()  # further tags for its backup
 
 
 class Staging(Protocol):

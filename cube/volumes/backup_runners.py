@@ -105,7 +105,7 @@ async def _upload(
     tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
     tags += app_tags({name: app_of_volume(state, name) for name in volume_set.named_volumes})
     tags.append(retention_tag(retention_of(options_of_set(state, volume_set))))
-    snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, on_progress)
+    snapshot = await repository.back_up(copy.volumes, [*tags, *copy.tags], copy.at_ms, on_progress)
     return BackupRecord(
         snapshot=snapshot,
         at_ms=copy.at_ms,
@@ -115,15 +115,15 @@ async def _upload(
 
 
 async def restore(
-    operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk
+    operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk, id_: str = ""
 ) -> BackupRecord:
-    """Restore the operation's snapshot into new Docker volumes, and return the backup's record."""
+    """Restore the snapshot `id_`, or the operation's, into new Docker volumes. Return its record."""
     request = operation.request
-    found = await repository.backups(request.snapshot)
+    found = await repository.backups(id_ or request.snapshot)
     sizes = found[0].sizes if found else {}
     if missing := [name for name in request.names if name not in sizes]:
         raise VolumeFailed(FailureCode.NO_DATA, missing[0])
-    await _check_space(disk, sum(sizes[name] for name in request.names))
+    await check_space(disk, sum(sizes[name] for name in request.names))
     copies = {}
     for name, written in zip(request.names, written_names(request), strict=True):
         copies[name] = engine_name(written, request.id)
@@ -142,7 +142,7 @@ async def open_set_aside(operation: RunningOperation, disk: VolumeDisk) -> None:
     usage = await disk.usage(request.set_aside)
     if usage is None:
         raise VolumeFailed(FailureCode.NO_DATA, request.set_aside)
-    await _check_space(disk, usage.size_bytes)
+    await check_space(disk, usage.size_bytes)
     target = engine_name(request.as_name, request.id)
     await disk.create(target, app_of_volume(operation.state, request.as_name))
     await disk.copy(request.set_aside, target)
@@ -162,7 +162,8 @@ async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullIm
         await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))
 
 
-async def _check_space(disk: VolumeDisk, size_bytes: int) -> None:
+async def check_space(disk: VolumeDisk, size_bytes: int) -> None:
+    """Raise VolumeFailed unless the disk has room for this much data."""
     needed_bytes, free_bytes = space_needed_bytes(size_bytes), await disk.free_bytes()
     if needed_bytes > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")

@@ -127,7 +127,7 @@ def volume_backup(settings: Settings, name: str) -> None:
     "--at",
     metavar="TIME",
     help="Use the newest backup that is not after a time (02:00, '2026-01-31 02:00') or age (2h), "
-    "or the backup with this id.",
+    "or the backup with this id. With standby: postgres, restore to that second.",
 )
 @click.option(
     "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
@@ -151,19 +151,21 @@ def volume_restore(
         plan = client.plan_restore(
             name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
         )
-        backup = f"the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
+        origin = f"from the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
         if plan.set_aside:
-            backup = f"the data that was set aside at {utc_time(plan.backup.at)}"
+            origin = f"from the data that was set aside at {utc_time(plan.backup.at)}"
+        elif plan.until is not None:
+            origin = f"as it was at {local_time(plan.until)} ({age(plan.until)} ago)"
         what = f"{volumes_named(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
         if consequences := restore_consequences(plan):
-            confirm(f"restore {what}{settings.at_cluster} from {backup}", consequences, yes=yes)
+            confirm(f"restore {what}{settings.at_cluster} {origin}", consequences, yes=yes)
             for line in consequences if yes else ():
                 note(line)
         # The tasks may not become healthy until their database is restored too.
         lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
         with starting("restore", plan.volumes[0] if plan.set_aside else name):
             operation = client.restore_volume(name, plan)
-    note(f"restoring {what} from {backup}")
+    note(f"restoring {what} {origin}")
     wait_for(settings, operation, () if lost else plan.tasks)
     settings.report.done(f"restored {what}")
     if as_name:
@@ -185,7 +187,7 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
     warnings = [f"warning: {warning}" for warning in plan.warnings]
     if plan.as_name:  # no data is replaced
         return warnings
-    lines = [f"all writes after {local_time(plan.backup.at)} are abandoned"]
+    lines = [f"all writes after {local_time(plan.until or plan.backup.at)} are abandoned"]
     tasks = ", ".join(plan.tasks)
     if plan.backup.foreign:
         lines.append(

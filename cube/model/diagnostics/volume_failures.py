@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
-from cube.model.units import format_duration, format_size, whole_number
+from cube.model.units import format_duration, format_size, format_time, whole_number
 from cube.model.views.volumes import FailureView, SetAsideView
 
 _VERBS = {
@@ -129,6 +129,14 @@ _TEXTS = {
         "go back to the earlier image or PGDATA; to discard that copy, turn standby off and on",
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
+    FailureCode.NOT_ARCHIVED: (
+        "the archived WAL does not cover that time{detail}",
+        "choose another time, or give --at the id of a backup from cube volume history {name}",
+    ),
+    FailureCode.RECOVERY: (
+        "PostgreSQL could not replay the WAL: {detail}",
+        "choose another time, or give --at the id of a backup from cube volume history {name}",
+    ),
 }
 # The texts that differ for a standby's round, which involves two nodes and is repeated anyway.
 _ROUND_TEXTS = {
@@ -237,6 +245,8 @@ def _detail(failure: VolumeFailure) -> str:
             return f"exit code {code}"
         case FailureCode.REPOSITORY_GONE, _:
             return "has been replaced by another one" if detail else "is no longer at its address"
+        case FailureCode.NOT_ARCHIVED, [int(at_ms)]:
+            return f"; the nearest earlier one is {format_time(at_ms)}"
         case FailureCode.BAD_ARCHIVE, []:
             return "it is truncated"
         case FailureCode.TARGET_UNFIT, _:

@@ -123,6 +123,8 @@ class FailureCode(enum.StrEnum):
     DATA_OUTSIDE = "data_outside"  # a path with data that the standby would not get
     OTHER_DATABASE = "other_database"  # no detail; the standby has a copy of another database
     REPLICATION = "replication"  # the output of one of PostgreSQL's programs
+    NOT_ARCHIVED = "not_archived"  # the nearest earlier time that can be restored, in ms, if any
+    RECOVERY = "recovery"  # the output of the server that replayed the WAL
 
 
 class VolumeFailure(msgspec.Struct, frozen=True):
@@ -176,6 +178,8 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `may_be_empty`: True if a task has been seen to empty the volume and carry on, like a spool.
     - `is_unchanged`: True if it holds only a project's files (see cube.model.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
+    - `lineage`: an id of the database's history, which changes when a restore, import or undo
+      replaces the data. It is empty if the volume has never had a streaming standby.
     """
 
     node_id: NodeId
@@ -192,6 +196,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     may_be_empty: bool = False
     is_unchanged: bool = False
     is_replicated: bool = False
+    lineage: str = ""
 
     @property
     def engine_name(self) -> str:
@@ -260,7 +265,8 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     `for_drain` marks a move that was started by draining the source node. `is_automatic` marks a
     failover that the leader started because of `max_loss`. A restore with `as_name` may copy the
     Docker volume `set_aside` on the same node, instead of reading a snapshot. An undo goes back to
-    `set_aside` on `target`, and to the copies that were set aside together with it.
+    `set_aside` on `target`, and to the copies that were set aside together with it. A restore with
+    `until_ms` replays a database's WAL up to that time, from a base backup that it chooses itself.
     """
 
     id: str
@@ -273,6 +279,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     for_drain: bool = False
     is_automatic: bool = False
     set_aside: str = ""
+    until_ms: int = 0
 
     @property
     def reads_only_set_aside(self) -> bool:

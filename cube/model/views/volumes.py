@@ -290,6 +290,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     `volumes` lists all volumes that are restored together, and `tasks` the tasks that restart.
     `source` is the node that holds the current data, and `target` is the node to restore to. If
     `set_aside` names old data, that is copied instead, and `backup.at` is when it was set aside.
+    If `until` is set, a database's WAL is replayed up to that time.
     """
 
     volumes: tuple[str, ...]
@@ -302,6 +303,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     as_name: str = ""
     warnings: tuple[str, ...] = ()
     set_aside: str = ""
+    until: str | None = None
 
 
 class FailoverPlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -102,7 +102,8 @@ def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Stand
     if earlier is not None and earlier.stream is not None and standby.copy is not None:
         stream = msgspec.structs.replace(stream, database=earlier.stream.database)
     data = draft.storage.data_of(standby.source, name)
-    put_data(draft, msgspec.structs.replace(data, is_replicated=True))
+    lineage = data.lineage if data.is_replicated else standby.id
+    put_data(draft, msgspec.structs.replace(data, is_replicated=True, lineage=lineage))
     if (old := reusable_copies(draft.storage, data).get(standby.target)) is not None:
         others = tuple(one for one in draft.storage.set_aside if one is not old)
         draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)

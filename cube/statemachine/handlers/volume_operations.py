@@ -528,6 +528,7 @@ def _replace_copy(
         end_reuse(draft, name)
     if request.kind not in (OperationKind.MOVE, OperationKind.FAILOVER):
         keep_moved_copies(draft, name)
+        old = msgspec.structs.replace(old, lineage=old.lineage and request.id)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
         put_placeholder(draft, request.source, name, request.id)

@@ -245,7 +245,7 @@ class Restic:
         await self._restore(
             snapshot, access, f"--target={RESTORE_ROOT}", *includes, on_line=on_line
         )
-        paths = [f"{mount.parent}/{mount.name}" for mount in mounts]
+        paths = [mount.path for mount in mounts]
         flush = Tool(argv=("sync", "-f", *paths), mounts=mounts)
         result = await self._toolbox.run(flush, timeout_s=WORK_TIMEOUT_S)
         if result.exit_code:
@@ -312,7 +312,8 @@ class Restic:
             await self._run_once(unlock, b"", COMMAND_TIMEOUT_S, None)
 
     def _tool(self, arguments: Sequence[str], access: Tool, script: str) -> Tool:
-        options = [f"--cache-dir={SCRATCH}/.cache" if access.has_scratch else "--no-cache"]
+        has_cache = access.has_scratch or any(mount.path == SCRATCH for mount in access.mounts)
+        options = [f"--cache-dir={SCRATCH}/.cache" if has_cache else "--no-cache"]
         if self._bandwidth_bytes_per_s:
             limit_kib = max(1, self._bandwidth_bytes_per_s // 1024)
             options += [f"--limit-upload={limit_kib}", f"--limit-download={limit_kib}"]

@@ -13,7 +13,7 @@ import json
 import logging
 import socket
 import urllib.parse
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -90,6 +90,10 @@ class ToolMount:
     is_writable: bool = False
     parent: str = VOLUMES
 
+    @property
+    def path(self) -> str:
+        return f"{self.parent}/{self.name}"
+
 
 @dataclass(frozen=True, kw_only=True)
 class Tool:
@@ -103,6 +107,7 @@ class Tool:
       always writable, but counts as memory.
     - `host_directories`: existing directories of the host, which are writable at the same path.
     - `readable_directories`: existing host directories to mount read-only, by path in the container.
+    - `image`: a job's image to run instead of Cube's, as `user` and without any capabilities.
     """
 
     argv: tuple[str, ...]
@@ -114,6 +119,8 @@ class Tool:
     host_directories: tuple[str, ...] = ()
     readable_directories: Mapping[str, str] = field(default_factory=dict)
     memory_bytes: int = MEMORY_BYTES
+    image: str = ""
+    user: str = ""
 
 
 @dataclass(frozen=True)
@@ -312,6 +319,18 @@ class Toolbox:
             self._images[key] = image
         return image.name
 
+    async def find_image(self, references: Sequence[str]) -> str:
+        """Return the id of the first of these images that the engine has, or ""."""
+
+        def find(client: Client) -> str:
+            for reference in references:
+                with contextlib.suppress(docker.errors.NotFound):
+                    image = client.inspect_image(reference)  # type: ignore[no-untyped-call]
+                    return str(image["Id"])
+            return ""
+
+        return await self.call(find)
+
     async def run(
         self,
         tool: Tool,
@@ -378,7 +397,8 @@ class Toolbox:
     ) -> str:
         """Create a container that `stack` removes, and return its name."""
         await self.remove_leftovers()
-        image = await self.image(tool.argv[0], *tool.programs)
+        image = tool.image or await self.image(tool.argv[0], *tool.programs)
+        environment = () if tool.image else ENVIRONMENT
         with _engine_failures():
             is_remapped = (await self.engine.facts())["userns"] == "userns"
         name = f"{NAME_PREFIX}{entropy.short_id()}"
@@ -388,7 +408,9 @@ class Toolbox:
             # so each container needs a unique host name.
             "Hostname": name,
             "Entrypoint": list(argv),
-            "Env": [*ENVIRONMENT, *(f"{key}={value}" for key, value in tool.env.items())],
+            "User": tool.user,
+            "Healthcheck": {"Test": ["NONE"]},
+            "Env": [*environment, *(f"{key}={value}" for key, value in tool.env.items())],
             "Labels": self._labels,
             "OpenStdin": True,
             "StdinOnce": True,
@@ -461,7 +483,7 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         {
             "Type": "volume",
             "Source": mount.engine_name,
-            "Target": f"{mount.parent}/{mount.name}",
+            "Target": mount.path,
             "ReadOnly": not mount.is_writable,
             "VolumeOptions": {"NoCopy": True},
         }
@@ -484,7 +506,7 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         "NetworkMode": network if tool.has_network else "none",
         "IpcMode": "none",
         "CapDrop": ["ALL"],
-        "CapAdd": list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES),
+        "CapAdd": [] if tool.image else list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES),
         "SecurityOpt": ["no-new-privileges"],
         "Memory": tool.memory_bytes,
         "MemorySwap": tool.memory_bytes,

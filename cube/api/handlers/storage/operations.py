@@ -74,9 +74,13 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `node` defaults to the volume's node, or to any suitable node if the volume's node is down or
     removed. With `as_name`, the data goes into a new volume of that name, and no task is affected.
     The path may then name data that was set aside, which is copied instead of a backup.
+
+    `at`, an RFC 3339 time, chooses the newest backup that is not after it. A database with
+    `standby = "postgres"` is restored to exactly that time. `snapshot` takes precedence.
     """
 
     snapshot: str = ""
+    at: str = ""
     node: str = ""
     as_name: str = ""
 
@@ -143,7 +147,11 @@ async def restore_volume(call: Call) -> Reply[OperationView]:
     """Start restoring a volume from a backup. The current data is set aside, not deleted."""
     body, data = await read_json(call, RestoreBody)
     choice = plans.RestoreChoice(
-        reference=call.path("volume"), snapshot=body.snapshot, node=body.node, as_name=body.as_name
+        reference=call.path("volume"),
+        snapshot=body.snapshot,
+        at_ms=_parse_time_ms(body.at) if body.at else None,
+        node=body.node,
+        as_name=body.as_name,
     )
 
     async def make_request(id_: str) -> StartVolumeOperation:

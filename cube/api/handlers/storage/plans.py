@@ -43,7 +43,7 @@ from cube.model.units import format_size
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
-from cube.model.volume_options import options_of_set
+from cube.model.volume_options import archives_wal, options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_or_alone, sets_on
 from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
@@ -179,6 +179,8 @@ async def plan_restore(
     if not choice.snapshot and choice.at_ms is None:
         require_plain_default(state, snapshots, data, choice.reference)
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
+    is_exact = archives_wal(state, volume_set) and not choice.snapshot
+    until_ms = (choice.at_ms or 0) if is_exact else 0
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)
     if relocates and (missing := sorted(set(volume_set.named_volumes) - set(names))):
@@ -194,6 +196,7 @@ async def plan_restore(
         source=data.node_id,
         target=target.id,
         snapshot=snapshot.id,
+        until_ms=until_ms,
         as_name=choice.as_name,
     )
     warnings = _owner_warnings(state, snapshot, request.names)
@@ -220,6 +223,7 @@ async def plan_restore(
         tasks=() if choice.as_name else service_tasks(state, volume_set),
         as_name=choice.as_name,
         warnings=warnings,
+        until=rfc3339(until_ms) if until_ms else None,
     )
 
 

@@ -1,0 +1,207 @@
+"""Set up the archiving of PostgreSQL's WAL, and restores to a point in time."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+
+from cube.agent.databases import NodeDatabases
+from cube.model.cluster import ClusterState
+from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.images.references import pinned
+from cube.model.outcome import Done
+from cube.model.sessions import one_line
+from cube.model.standby_tasks import asks_for_stream, database_task, mount_point
+from cube.model.storage.operations import (
+    DETAIL_CHARS_MAX,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    StartVolumeOperation,
+    engine_name,
+    written_names,
+)
+from cube.model.volume_sets import set_or_alone
+from cube.postgres.adapters.primary import PsqlPrimary
+from cube.postgres.adapters.task_shell import TaskShell
+from cube.postgres.adapters.wal import commit_marker, wal_position
+from cube.postgres.archive_loop import ArchiveLoop
+from cube.postgres.core import archive, recovery
+from cube.postgres.core.archive import Archive, Piece, Position
+from cube.postgres.core.servers import path_in_volume, refusal
+from cube.volumes import backup_runners
+from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
+from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
+from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.moves import pull_images
+from cube.volumes.operation_loop import RunningOperation
+
+UPLOAD_TIMEOUT_S = 3_600.0
+_DATA, _WAL = f"{VOLUMES}/data", f"{VOLUMES}/wal"
+# restic would only warn about a file that the server has dropped, which begins with the oldest.
+_UPLOAD = """
+has_oldest() {{ [ -e {oldest} ] || {{ echo 'the server has dropped the WAL'; exit 1; }}; }}
+cd {directory} 2>&1 && has_oldest && restic "$@" 2>&1 && has_oldest
+"""
+# Each piece gets an empty directory, so that restic follows no link that an earlier one has planted.
+_DOWNLOAD = f'restic "$@" 2>&1 && mv -f -t {_WAL} {_WAL}/new/[0-9A-F]* 2>&1 && rm -r {_WAL}/new'
+
+
+@dataclass
+class NodeArchives:
+    """The WAL archives of one node's databases. All methods may raise VolumeFailed."""
+
+    databases: NodeDatabases
+    repository: Callable[[], Restic]
+
+    def __post_init__(self) -> None:
+        base = self.databases.base
+        self.loop = ArchiveLoop(
+            node_id=base.node_id,
+            states=base.feed,
+            clock=base.time,
+            store=self._store,
+            start_backup=self._start_backup,
+        )
+
+    @contextlib.asynccontextmanager
+    async def _store(self, name: str) -> AsyncIterator[_Store]:
+        # Without a cache, restic would download an index file for every earlier upload each time.
+        async with self.databases.staging().empty(name) as cache:
+            yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""))
+
+    async def _start_backup(self, name: str) -> bool:
+        node_id = self.databases.base.node_id
+        request = StartVolumeOperation(
+            id=self.databases.new_id(),
+            kind=OperationKind.BACKUP,
+            names=(name,),
+            source=node_id,
+            target=node_id,
+        )
+        try:
+            proposed = await self.databases.propose(request, actor=f"node:{node_id}")
+        except (Unavailable, OutcomeUnknown):
+            return False
+        return isinstance(proposed.outcome, Done)
+
+    async def restore(self, operation: RunningOperation) -> BackupRecord:
+        """Fill the operation's new copy with the database as it was at the requested time."""
+        request, databases, restic = operation.request, self.databases, self.repository()
+        name, at_ms = request.names[0], request.until_ms
+        if request.source == request.target:
+            await self.loop.flush(name)
+        found = await _read(restic, _owner_tag(operation.state, request.source, name))
+        if (replay := archive.replay_to(found, at_ms)) is None:
+            raise VolumeFailed(
+                FailureCode.NOT_ARCHIVED, str(archive.last_covered_ms(found, at_ms) or "")
+            )
+        image, disk = await self._image(operation.state, request), databases.disk()
+        record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
+        await backup_runners.check_space(disk, sum(one.end - one.start for one in replay.pieces))
+        data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
+        locate = Tool(argv=("sh", "-c", recovery.LOCATE, _DATA), mounts=(data,))
+        owner, _, directory = (await self._run(locate)).partition(" ")
+        async with databases.staging().empty(name) as volume:
+            wal = ToolMount(volume, "wal", is_writable=True)
+            for piece in replay.pieces:
+                arguments = "restore", "--no-lock", f"--target={_WAL}/new", "--", piece.snapshot
+                await restic.run(*arguments, access=Tool(argv=(), mounts=(wal,)), script=_DOWNLOAD)
+            target = str(replay.pieces[-1].timeline), recovery.target_time(at_ms)
+            argv = "sh", "-c", recovery.RECOVER, "sh", directory, _WAL, *target
+            await self._run(Tool(argv=argv, mounts=(data, wal), image=image, user=owner))
+        return record
+
+    async def _run(self, tool: Tool) -> str:
+        result = await self.databases.toolbox().run(tool, timeout_s=WORK_TIMEOUT_S)
+        if result.exit_code:
+            raise VolumeFailed(FailureCode.RECOVERY, one_line(result.message, DETAIL_CHARS_MAX))
+        return result.stdout.decode(errors="replace").strip()
+
+    async def _image(self, state: ClusterState, request: StartVolumeOperation) -> str:
+        """Return the id of the database's image, which is pulled if necessary."""
+        volume_set = set_or_alone(state, request.source, request.names[0])
+        references = [
+            reference
+            for job_id, group, _ in volume_set.slots
+            if asks_for_stream(job := state.jobs.get(job_id), request.names[0])
+            if job is not None and group in job.spec.groups
+            for image in [job.spec.groups[group].image]
+            for reference in (pinned(image, job.versions[-1].digests.get(image, "")), image)
+        ]
+        find = self.databases.toolbox().find_image
+        if request.source != request.target or not await find(references[:1]):
+            await pull_images(self.databases.pull_image, state, volume_set)
+        if not (found := await find(references)):
+            raise VolumeFailed(FailureCode.IMAGE, "the database's image is needed to replay WAL")
+        return found
+
+
+class _Store:
+    """The implementation of cube.postgres.archive_loop.WalStore."""
+
+    def __init__(self, archives: NodeArchives, name: str, cache: ToolMount) -> None:
+        self._repository, self._name, self._cache = archives.repository, name, cache
+        self._base, self._driver = archives.databases.base, archives.databases.driver
+        self._volume = self._base.feed.state.storage.data_of(self._base.node_id, name).engine_name
+        self._path = ""  # of the data directory in the volume
+
+    @property
+    def _owner_tag(self) -> str:
+        return _owner_tag(self._base.feed.state, self._base.node_id, self._name)
+
+    async def position(self, unless: str) -> Position | None:
+        state = self._base.feed.state
+        if (task := database_task(state, self._base.node_id, self._name)) is None:
+            return None
+        mounted_at = mount_point(state, task, self._name)
+        primary = PsqlPrimary(TaskShell(self._driver, task), mounted_at)
+        try:
+            server = await primary.inspect() if await primary.open(is_exclusive=False) else None
+            if server is None or refusal(server, mounted_at):
+                return None
+            self._path = path_in_volume(server.directory, mounted_at) or ""
+            position = await wal_position(primary.psql)
+            is_idle = position.transactions == unless
+            return position if is_idle else await commit_marker(primary.psql)
+        finally:
+            await primary.close()
+
+    async def read(self) -> Archive:
+        await self._repository().ensure()
+        return await _read(self._repository(), self._owner_tag)
+
+    async def upload(self, piece: Piece, files: Sequence[str]) -> None:
+        if not files:
+            raise VolumeFailed(FailureCode.NO_DATA, self._name)
+        directory = shlex.quote(f"{_DATA}/{self._path}/pg_wal")
+        await self._repository().run(
+            *("backup", "--quiet", "--force", "--host=cube"),
+            *(f"--tag={self._owner_tag}", f"--tag={piece.tag}", *files),
+            access=Tool(argv=(), mounts=(ToolMount(self._volume, "data"), self._cache)),
+            script=_UPLOAD.format(directory=directory, oldest=files[0]),
+            timeout_s=UPLOAD_TIMEOUT_S,
+        )
+
+    async def forget(self, snapshots: Sequence[str]) -> None:
+        await self._repository().forget(snapshots)
+
+
+def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:
+    series = state.storage.data_of(node_id, name).series
+    return archive.owner_tag(name, series, app_of_volume(state, name))
+
+
+async def _read(restic: Restic, owner_tag: str) -> Archive:
+    own: list[tuple[str, Sequence[str]]] = []
+
+    def add(listed: ListedSnapshot) -> None:
+        if listed.tags and owner_tag in listed.tags:
+            own.append((listed.id, listed.tags))
+
+    await restic.list_snapshots(add)
+    return archive.archive_of(own)

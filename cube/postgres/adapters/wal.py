@@ -1,0 +1,43 @@
+"""Ask a server about its WAL. All functions may raise VolumeFailed."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode
+from cube.postgres.adapters.primary import Psql
+from cube.postgres.core.archive import Position
+
+_MARKER = "cube archive"  # the application name of a connection that commits for the archive
+_NOW_MS = "floor(extract(epoch from clock_timestamp()) * 1000)::bigint"
+_POSITION = f"""
+select json_build_object(
+    'system_id', (select system_identifier from pg_control_system()),
+    'timeline', ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::int,
+    'flushed', lsn - '0/0', 'at_ms', {_NOW_MS}, 'transactions', pg_current_snapshot()::text,
+    'segment_bytes', (select bytes_per_wal_segment from pg_control_init()),
+    'files', (select json_agg(name) from pg_ls_waldir()))
+from pg_current_wal_flush_lsn() lsn;
+"""
+# The restore point only makes the commit one that is flushed. It waits for the standby, so that a
+# primary that has been replaced adds nothing to the archive; the next attempt ends that wait.
+_COMMIT = f"""
+select pg_terminate_backend(pid) from pg_stat_activity
+    where application_name = '{_MARKER}' \\g /dev/null
+set application_name = '{_MARKER}'; set log_min_messages = fatal; set synchronous_commit = on;
+select {_NOW_MS} from pg_current_xact_id(), pg_create_restore_point('cube');
+"""
+
+
+async def wal_position(psql: Psql) -> Position:
+    position = await psql.fetch(_POSITION, Position)
+    if position.segment_bytes < 1 << 20:  # the least that initdb accepts
+        raise VolumeFailed(FailureCode.NOT_POSTGRES, "the size of its WAL files is invalid")
+    return position
+
+
+async def commit_marker(psql: Psql) -> Position:
+    """Commit an empty transaction, and return a position after it with a time before it."""
+    at_ms = await psql.fetch(_COMMIT, int)
+    return replace(await wal_position(psql), at_ms=at_ms)

@@ -1,0 +1,170 @@
+"""Upload the WAL of this node's databases. The rules are in cube.postgres.core.archive."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.volume_options import archives_wal
+from cube.model.volume_sets import set_of
+from cube.ports.clock import Clock
+from cube.postgres.core.archive import (
+    Archive,
+    Piece,
+    Position,
+    expired_pieces,
+    needs_base,
+    next_piece,
+)
+from cube.postgres.workers import Workers
+
+UPLOAD_S = 60.0
+STARTING_S = 5.0  # how often a server that does not answer yet is asked
+FIRST_BASE_S = 20.0  # lets a script start its own backup, or undo a restore, without a conflict
+IDLE_MS = 15 * 60_000  # the time between the uploads of a database without commits
+TIDY_MS = 3_600_000
+BASE_MS_MIN = 3_600_000  # between the base backups that gaps cause
+FORGET_TIMEOUT_S = 120.0  # restic needs the repository to itself, and uploads wait meanwhile
+FLUSH_TIMEOUT_S = 120.0
+
+_log = logging.getLogger(__name__)
+
+
+class WalStore(Protocol):
+    """One volume's server and its part of the repository. All methods may raise VolumeFailed."""
+
+    async def position(self, unless: str) -> Position | None:
+        """Commit, and return the position after that, or None if no suitable server is running.
+
+        If its `transactions` still equal `unless`, return the position without a commit.
+        """
+        ...
+
+    async def read(self) -> Archive: ...
+
+    async def upload(self, piece: Piece, files: Sequence[str]) -> None: ...
+
+    async def forget(self, snapshots: Sequence[str]) -> None: ...
+
+
+@dataclass(kw_only=True)
+class ArchiveLoop:
+    """A loop that archives WAL, and keeps forgetting it after the option has been turned off.
+
+    `store` and `start_backup` take a volume's name. The latter returns True if a backup has started.
+    """
+
+    node_id: NodeId
+    states: States
+    clock: Clock
+    store: Callable[[str], contextlib.AbstractAsyncContextManager[WalStore]]
+    start_backup: Callable[[str], Awaitable[bool]]
+    _archivers: dict[str, _Archiver] = field(default_factory=dict)
+
+    async def run(self) -> None:
+        await Workers(self.states, self._wanted, self._keep_archiving).run()
+
+    async def flush(self, name: str) -> None:
+        """Upload the volume's newest WAL now, if its server runs on this node."""
+        if archiver := self._archivers.get(name):
+            try:
+                await within(FLUSH_TIMEOUT_S, archiver.upload(is_forced=True))
+            except VolumeFailed as error:
+                _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
+
+    def _wanted(self, state: ClusterState) -> dict[str, object]:
+        settings = state.settings.volumes
+        return {
+            data.name: (data.copy_id, data.lineage, settings.identity, archives_wal(state, found))
+            for data in state.storage.data.values()
+            if data.lineage and data.node_id == self.node_id and settings.makes_backups
+            if (found := set_of(state, self.node_id, data.name)) is not None
+        }
+
+    async def _keep_archiving(self, name: str) -> None:
+        while True:
+            try:
+                async with self.store(name) as store:
+                    self._archivers[name] = _Archiver(self, name, store)
+                    await self._archivers[name].run()
+            except VolumeFailed as error:
+                _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
+            finally:
+                self._archivers.pop(name, None)
+            await asyncio.sleep(UPLOAD_S)
+
+
+class _Archiver:
+    """The archiving of one copy of a volume."""
+
+    def __init__(self, loop: ArchiveLoop, name: str, store: WalStore) -> None:
+        self._loop, self._name, self._store = loop, name, store
+        state = loop.states.state
+        self._lineage = state.storage.data_of(loop.node_id, name).lineage
+        volume_set = set_of(state, loop.node_id, name)
+        self._is_on = volume_set is not None and archives_wal(state, volume_set)
+        self._archive: Archive | None = None
+        self._uploaded: Position | None = None
+        self._uploading = asyncio.Lock()
+        self._base_at_ms = 0
+
+    async def run(self) -> None:
+        clock = self._loop.clock
+        tidy_at_ms = clock.monotonic_ms() + TIDY_MS
+        while True:
+            pause_s = UPLOAD_S
+            try:
+                if clock.monotonic_ms() >= tidy_at_ms:
+                    tidy_at_ms = clock.monotonic_ms() + TIDY_MS
+                    expired = expired_pieces(await self._read(), clock.now_ms())
+                    await within(FORGET_TIMEOUT_S, self._store.forget(expired))
+                is_first = self._is_on and self._uploaded is None
+                position = await self.upload()
+                if is_first:
+                    pause_s = FIRST_BASE_S if position else STARTING_S
+                elif position is not None:
+                    await self._ensure_base(position.chain(self._lineage))
+            except VolumeFailed as error:
+                _log.warning("wal_not_archived volume=%s cause=%r", self._name, str(error))
+            await asyncio.sleep(pause_s)
+
+    async def upload(self, *, is_forced: bool = False) -> Position | None:
+        """Upload any new commits. Return the server's position, or None if it is not archived."""
+        async with self._uploading:
+            last, unless = self._uploaded, ""
+            if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
+                unless = last.transactions
+            position = await self._store.position(unless) if self._is_on else None
+            if position is not None and position.transactions != unless:
+                archive = self._archive or await self._store.read()
+                piece, files = next_piece(archive, self._lineage, position)
+                await self._store.upload(piece, files)
+                self._archive = Archive(archive.bases, [*archive.pieces, piece])
+                self._uploaded = position
+                _log.debug("wal_archived volume=%s files=%d", self._name, len(files))
+            return position
+
+    async def _read(self) -> Archive:
+        async with self._uploading:
+            self._archive = await self._store.read()
+            return self._archive
+
+    async def _ensure_base(self, chain: str) -> None:
+        now_ms = self._loop.clock.now_ms()
+        if (
+            now_ms >= self._base_at_ms
+            and needs_base(self._archive or Archive(), chain, now_ms)
+            and needs_base(await self._read(), chain, now_ms)  # one may have been made meanwhile
+            and await self._loop.start_backup(self._name)
+        ):
+            _log.info("base_backup_started volume=%s", self._name)
+            self._base_at_ms = now_ms + BASE_MS_MIN

@@ -1,0 +1,193 @@
+"""Decide which WAL to upload, to keep, and to replay for a restore to a point in time.
+
+The archive consists of *pieces*, which are snapshots of consecutive WAL files, and of base backups.
+Both belong to a *chain*: one database, for as long as only moves and failovers have replaced its
+copy. A restore begins a new chain, so it does not matter if it reuses the number of a timeline.
+
+Each piece ends with a commit that is later than its `at_ms`. Recovery to an earlier time therefore
+always finds a commit to stop at, and PostgreSQL itself fails if any WAL before that is missing.
+
+No replication slot holds WAL back for the archive, so a repository that is down cannot fill the
+disk. If the server has dropped WAL that was not uploaded, a new base backup is made.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+WINDOW_MS = 7 * 86_400_000
+# A piece repeats the files of the previous one until it is this large, so that few need to be kept.
+PIECE_BYTES = 64 << 20
+PIECE_FILES_MAX = 2_048  # a longer backlog counts as a gap
+
+_SEGMENT = re.compile(r"[0-9A-F]{24}")
+_TAG = re.compile(r"wal-(piece|base):([a-z0-9.-]+)" + r":([0-9]{1,20})" * 4)
+
+
+class Position(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a server's WAL. Offsets are in bytes, and `at_ms` is by the server's clock."""
+
+    system_id: int
+    timeline: int
+    flushed: int
+    at_ms: int
+    segment_bytes: int
+    files: tuple[str, ...] = ()  # in pg_wal
+    transactions: str = ""  # changes whenever a transaction ends
+
+    def chain(self, lineage: str) -> str:
+        return f"{lineage}.{self.system_id}"
+
+
+class Piece(NamedTuple):
+    """The WAL from the offset `start` to `end`, which has every commit up to `at_ms`."""
+
+    chain: str
+    timeline: int
+    start: int
+    end: int
+    at_ms: int
+    snapshot: str = ""
+
+    @property
+    def tag(self) -> str:
+        return f"wal-piece:{self.chain}:{self.timeline}:{self.start}:{self.end}:{self.at_ms}"
+
+
+class Base(NamedTuple):
+    """A base backup that needs the WAL from the offset `start`, and is consistent from `at_ms`."""
+
+    chain: str
+    timeline: int
+    start: int
+    began_at_ms: int
+    at_ms: int
+    snapshot: str = ""
+
+    @property
+    def tag(self) -> str:
+        return f"wal-base:{self.chain}:{self.timeline}:{self.start}:{self.began_at_ms}:{self.at_ms}"
+
+
+class Archive(NamedTuple):
+    """The base backups and pieces of one volume, oldest first."""
+
+    bases: Sequence[Base] = ()
+    pieces: Sequence[Piece] = ()
+
+
+class Replay(NamedTuple):
+    """The snapshots for a restore. The files of later pieces replace those of earlier ones."""
+
+    base: Base
+    pieces: Sequence[Piece]
+
+
+def owner_tag(name: str, series: str, app: str) -> str:
+    """Return the tag of a volume's archive. Another application's volume never has the same."""
+    return f"wal-of:{name}@{series}={app}"
+
+
+def archive_of(snapshots: Iterable[tuple[str, Sequence[str]]]) -> Archive:
+    """Return the archive that consists of these snapshots, given as their ids and tags."""
+    bases, pieces = [], []
+    for id_, tags in snapshots:
+        for found in filter(None, map(_TAG.fullmatch, tags)):
+            values = found[2], int(found[3]), int(found[4]), int(found[5]), int(found[6]), id_
+            if found[1] == "base":
+                bases.append(Base(*values))
+            else:
+                pieces.append(Piece(*values))
+    return Archive(
+        sorted(bases, key=lambda one: one.at_ms), sorted(pieces, key=lambda one: one.at_ms)
+    )
+
+
+def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piece, list[str]]:
+    """Return the piece to upload and the names of its files, oldest first."""
+    size, chain = position.segment_bytes, position.chain(lineage)
+    on_disk = {  # where two timelines have a segment, the later one's replaces the other
+        (int(name[8:16], 16) << 32) + int(name[16:], 16) * size: name
+        for name in sorted(position.files)
+        if _SEGMENT.fullmatch(name) and int(name[:8], 16) <= position.timeline
+    }
+    start = current = (position.flushed - 1) // size * size
+    if earlier := _pieces_of(archive, chain):
+        last = earlier[-1]
+        # After a failover that lost commits, the archive is ahead of where the new timeline begins.
+        forks = (at for at, name in on_disk.items() if int(name[:8], 16) > last.timeline)
+        needed = min(last.end // size * size, current, *forks)
+        is_small = last.timeline == position.timeline and last.end - last.start < PIECE_BYTES
+        for first in (min(last.start, needed), needed) if is_small else (needed,):
+            offsets = range(first, current, size)
+            if len(offsets) < PIECE_FILES_MAX and all(at in on_disk for at in offsets):
+                start = first
+                break
+    files = [on_disk[at] for at in range(start, position.flushed, size) if at in on_disk]
+    files += {f"{position.timeline:08X}.history"}.intersection(position.files)
+    return Piece(chain, position.timeline, start, position.flushed, position.at_ms), files
+
+
+def replay_to(archive: Archive, at_ms: int) -> Replay | None:
+    """Return what a restore to this time needs, or None if the archive does not cover it."""
+    base = next((one for one in reversed(archive.bases) if one.at_ms <= at_ms), None)
+    if base is None:
+        return None
+    pieces = _pieces_of(archive, base.chain)
+    count = next((index + 1 for index, one in enumerate(pieces) if one.at_ms > at_ms), 0)
+    needed = _back_to(base, pieces[:count])
+    return Replay(base, needed) if needed else None
+
+
+def last_covered_ms(archive: Archive, before_ms: int) -> int | None:
+    """Return the start of the last whole second before this time that can be restored, if any."""
+    pieces = (one for one in reversed(archive.pieces) if one.at_ms <= before_ms)
+    seconds = (one.at_ms // 1000 * 1000 - 1000 for one in pieces)
+    return next((at_ms for at_ms in seconds if replay_to(archive, at_ms + 999)), None)
+
+
+def needs_base(archive: Archive, chain: str, now_ms: int) -> bool:
+    """Return True unless the chain's WAL is complete since a base backup in the window."""
+    bases = [one for one in _recent_bases(archive, now_ms) if one.chain == chain]
+    return not (bases and _back_to(bases[-1], _pieces_of(archive, chain)))
+
+
+def expired_pieces(archive: Archive, now_ms: int) -> list[str]:
+    """Return the snapshots that precede the window's oldest base backup, or that another repeats."""
+    began = (one.began_at_ms for one in _recent_bases(archive, now_ms))
+    oldest_ms = min(began, default=now_ms - WINDOW_MS)
+    longest = {
+        (chain, piece.timeline, piece.start): piece
+        for chain in {one.chain for one in archive.pieces}
+        for piece in _pieces_of(archive, chain)
+    }
+    kept = {one for one in longest.values() if one.at_ms >= oldest_ms}
+    return [one.snapshot for one in archive.pieces if one not in kept]
+
+
+def _recent_bases(archive: Archive, now_ms: int) -> list[Base]:
+    return [one for one in archive.bases if one.began_at_ms >= now_ms - WINDOW_MS]
+
+
+def _pieces_of(archive: Archive, chain: str) -> list[Piece]:
+    """Return the chain's pieces, except for those that a replaced primary went on uploading."""
+    pieces: list[Piece] = []
+    for piece in archive.pieces:
+        if piece.chain == chain and (not pieces or piece.timeline >= pieces[-1].timeline):
+            pieces.append(piece)
+    return pieces
+
+
+def _back_to(base: Base, pieces: Sequence[Piece]) -> list[Piece]:
+    """Return the pieces that lead from the base backup to the last one, or [] if there is a gap."""
+    needed: list[Piece] = []
+    for piece in reversed(pieces):
+        if not needed or piece.start < needed[-1].start <= piece.end:
+            needed.append(piece)
+            if piece.start <= base.start:
+                return needed[::-1]
+    return []

@@ -1,0 +1,114 @@
+"""Virtual-time tests for the loop that archives a database's WAL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from unittest.mock import AsyncMock
+
+from msgspec.structs import replace
+
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode, VolumeSettings
+from cube.postgres.archive_loop import ArchiveLoop
+from cube.postgres.core.archive import Archive, Base, Piece, Position
+from tests.support.virtual_time import VirtualClock
+from tests.support.volume_operations import complete, data_on
+from tests.unit.postgres.test_streams import Streaming
+from tests.unit.volumes.test_move_loops import virtual
+
+SEGMENT = 16 << 20
+
+
+class Store:
+    """A server that keeps only its current segment, and a repository."""
+
+    def __init__(self, lineage: str) -> None:
+        self.clock, self.chain = VirtualClock(), f"{lineage}.7"
+        self.segment, self.commits = 1, 0
+        self.is_busy, self.is_down = True, False
+        self.bases: list[Base] = []
+        self.pieces: list[Piece] = []
+
+    async def position(self, unless: str) -> Position:
+        self.commits += self.is_busy or unless != str(self.commits)
+        return Position(
+            system_id=7,
+            timeline=1,
+            flushed=self.segment * SEGMENT + self.commits,
+            at_ms=self.clock.now_ms(),
+            segment_bytes=SEGMENT,
+            files=(f"00000001{self.segment:016X}",),
+            transactions=str(self.commits),
+        )
+
+    async def read(self) -> Archive:
+        return Archive(tuple(self.bases), tuple(self.pieces))
+
+    async def upload(self, piece: Piece, files: Sequence[str]) -> None:
+        if self.is_down:
+            raise VolumeFailed(FailureCode.UNREACHABLE)
+        self.pieces.append(piece._replace(snapshot=str(piece.at_ms)))
+
+    async def forget(self, snapshots: Sequence[str]) -> None:
+        self.pieces = [one for one in self.pieces if one.snapshot not in snapshots]
+
+    async def back_up(self, name: str) -> bool:
+        now_ms = self.clock.now_ms()
+        self.bases.append(Base(self.chain, 1, self.segment * SEGMENT, now_ms, now_ms))
+        return True
+
+
+@contextlib.asynccontextmanager
+async def archiving() -> AsyncIterator[Store]:
+    cluster = Streaming()
+    settings = replace(cluster.state.settings, volumes=VolumeSettings(repository="/backups"))
+    states = AsyncMock(state=replace(cluster.state, settings=settings), changed=cluster.changed)
+    store = Store(data_on(cluster, "a").lineage)
+    loop = ArchiveLoop(
+        node_id=cluster.node("a"),
+        states=states,
+        clock=store.clock,
+        store=lambda _: contextlib.nullcontext(store),
+        start_backup=store.back_up,
+    )
+    running = asyncio.create_task(loop.run())
+    yield store
+    running.cancel()
+
+
+@virtual
+async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
+    async with archiving() as store:
+        await asyncio.sleep(3700)
+        for dropped, bases in (0, 1), (5, 2):
+            store.is_down = True
+            await asyncio.sleep(600)
+            store.segment, store.is_down = store.segment + dropped, False
+            await asyncio.sleep(120)
+            assert len(store.bases) == bases
+
+
+@virtual
+async def test_pieces_that_later_ones_repeat_are_forgotten_every_hour() -> None:
+    async with archiving() as store:
+        await asyncio.sleep(3590)
+        assert len(store.pieces) > 50
+        await asyncio.sleep(60)
+        assert len(store.pieces) == 2
+
+
+@virtual
+async def test_idle_database_is_uploaded_every_quarter_of_an_hour() -> None:
+    async with archiving() as store:
+        store.is_busy = False
+        await asyncio.sleep(3000)
+        assert len(store.pieces) == 4
+
+
+def test_restore_begins_a_new_lineage() -> None:
+    cluster = Streaming()
+    before = data_on(cluster, "a").lineage
+    complete(cluster, "restore", "a", "a")
+    assert "" != before != data_on(cluster, "a").lineage != ""

@@ -1,0 +1,171 @@
+"""Tests of the decisions about a database's archived WAL."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.postgres.core.archive import (
+    Archive,
+    Base,
+    Piece,
+    Position,
+    archive_of,
+    expired_pieces,
+    last_covered_ms,
+    needs_base,
+    next_piece,
+    owner_tag,
+    replay_to,
+)
+from cube.postgres.core.recovery import target_time
+from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.core.restic_output import BackupList
+
+SEGMENT, DAY_S, CHAIN = 16 << 20, 86_400, "abc.7"
+
+
+def piece(name: str, start: int, end: float, at_s: int, line: int = 1, chain: str = CHAIN) -> Piece:
+    """Return a piece on the timeline `line`, whose offsets are given in segments."""
+    return Piece(chain, line, start * SEGMENT, int(end * SEGMENT), at_s * 1000, name)
+
+
+def base(name: str, start: float, at_s: int, chain: str = CHAIN) -> Base:
+    """Return a base backup that took five seconds."""
+    return Base(chain, 1, int(start * SEGMENT), (at_s - 5) * 1000, at_s * 1000, name)
+
+
+def files(short: str) -> list[str]:
+    """Expand `1/3 2.history` to PostgreSQL's names for segment 3 of timeline 1, and a history."""
+    return [
+        f"0000000{name[0]}00000000{int(name[2:]):08X}" if "/" in name else f"0000000{name}"
+        for name in short.split()
+    ]
+
+
+@pytest.mark.parametrize(
+    ("last", "timeline", "flushed", "on_disk", "uploaded"),
+    [
+        pytest.param(None, 1, 3.5, "1/2 1/3 1/4", "1/3", id="first"),
+        pytest.param(None, 1, 3, "1/2 1/3", "1/2", id="at a boundary"),
+        pytest.param(piece("", 2, 3.1, 1), 1, 4.5, "1/1 1/2 1/3 1/4", "1/2 1/3 1/4", id="repeats"),
+        pytest.param(piece("", 2, 3.1, 1), 1, 4.5, "1/3 1/4", "1/3 1/4", id="start is gone"),
+        pytest.param(piece("", 2, 6.1, 1), 1, 7.5, "1/2 1/3 1/4 1/5 1/6 1/7", "1/6 1/7", id="full"),
+        pytest.param(piece("", 2, 3.1, 1), 1, 5.5, "1/4 1/5", "1/5", id="gap"),
+        pytest.param(piece("", 2, 3.1, 1, chain="x.7"), 1, 4.5, "1/3 1/4", "1/4", id="restored"),
+        pytest.param(
+            piece("", 2, 3.1, 1),
+            2,
+            4.5,
+            "1/3 1/4 2/4 2.history",
+            "1/3 2/4 2.history",
+            id="promoted",
+        ),
+        pytest.param(
+            piece("", 2, 5.1, 1),
+            2,
+            4.5,
+            "2/3 2/4 2.history",
+            "2/3 2/4 2.history",
+            id="lost commits",
+        ),
+    ],
+)
+def test_next_piece_continues_the_archive(
+    last: Piece | None, timeline: int, flushed: float, on_disk: str, uploaded: str
+) -> None:
+    position = Position(
+        system_id=7,
+        timeline=timeline,
+        flushed=int(flushed * SEGMENT),
+        at_ms=9000,
+        segment_bytes=SEGMENT,
+        files=(*files(on_disk), "--password-command=x"),
+    )
+    found, names = next_piece(Archive(pieces=[last] if last else []), "abc", position)
+    assert names == files(uploaded)
+    assert found == piece("", int(uploaded.split()[0][2:]), flushed, 9, timeline)
+
+
+HISTORY = Archive(
+    bases=[base("A", 1.5, 100), base("B", 20.2, 600), base("C", 4.5, 900, "new.7")],
+    pieces=[
+        piece("a", 1, 2.5, 150),
+        piece("b", 1, 5.5, 200),
+        piece("c", 5, 6.5, 300),
+        piece("d", 6, 7.5, 400, line=2),
+        piece("stale", 5, 6.9, 450),  # from the primary that was replaced
+        piece("e", 20, 20.1, 500, line=2),  # after a gap
+        piece("f", 20, 21.5, 700, line=2),
+        piece("g", 4, 5.5, 950, line=2, chain="new.7"),  # after a restore
+    ],
+)
+
+
+@pytest.mark.parametrize(
+    ("at_s", "snapshots"),
+    [
+        (97, ""),  # the base backup is not consistent yet
+        (100, "A a"),
+        (150, "A b"),
+        (250, "A b c"),
+        (350, "A b c d"),
+        (420, ""),
+        (550, ""),
+        (650, "B f"),
+        (800, ""),
+        (920, "C g"),
+        (950, ""),
+    ],
+)
+def test_restore_replays_only_complete_wal_of_one_history(at_s: int, snapshots: str) -> None:
+    replay = replay_to(HISTORY, at_s * 1000)
+    found = [replay.base.snapshot, *(one.snapshot for one in replay.pieces)] if replay else []
+    assert found == snapshots.split()
+
+
+@pytest.mark.parametrize(("at_s", "covered_ms"), [(97, None), (550, 399_000), (9999, 949_000)])
+def test_refusal_names_the_nearest_earlier_second(at_s: int, covered_ms: int | None) -> None:
+    assert last_covered_ms(HISTORY, at_s * 1000) == covered_ms
+
+
+@pytest.mark.parametrize(
+    ("bases", "pieces", "now_s", "is_needed"),
+    [
+        pytest.param(0, 1, 160, True, id="none yet"),
+        pytest.param(1, 4, 410, False, id="failover"),
+        pytest.param(1, 6, 510, True, id="gap"),
+        pytest.param(2, 7, 710, False, id="made after the gap"),
+        pytest.param(3, 8, 700 + 7 * DAY_S, True, id="too old"),
+    ],
+)
+def test_base_backup_is_needed_after_a_gap(
+    bases: int, pieces: int, now_s: int, is_needed: bool
+) -> None:
+    archive = Archive(HISTORY.bases[:bases], HISTORY.pieces[:pieces])
+    assert needs_base(archive, CHAIN, now_s * 1000) is is_needed
+
+
+@pytest.mark.parametrize(
+    ("now_s", "expired"),
+    [
+        (1000, "a stale e"),
+        (200 + 7 * DAY_S, "a b c d stale e"),
+        (8 * DAY_S, "a b c d stale e f g"),
+    ],
+)
+def test_wal_is_kept_back_to_the_oldest_base_backup_of_a_week(now_s: int, expired: str) -> None:
+    assert expired_pieces(HISTORY, now_s * 1000) == expired.split()
+
+
+def test_tags_describe_the_archive_but_no_ordinary_backup() -> None:
+    first, own = HISTORY.pieces[0], owner_tag("db", "n1.x", "shop")
+    snapshots = [("a", [own, first.tag]), ("A", [HISTORY.bases[0].tag]), ("x", ["wal-piece:1"])]
+    assert archive_of(snapshots) == Archive([HISTORY.bases[0]], [first])
+    assert own != owner_tag("db", "n1.x", "blog")
+    backups = BackupList()
+    backups.add(ListedSnapshot("a", "2026-01-31T02:00:00Z", (own, first.tag)))
+    assert backups.oldest_first() == []
+
+
+def test_target_time_keeps_the_milliseconds() -> None:
+    assert target_time(1_000_000_000_007) == "2001-09-09 01:46:40.007+00"
