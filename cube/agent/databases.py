@@ -74,12 +74,18 @@ class NodeDatabases:
             pull_image=self.pull_image,
         )
 
+    def shell(self, task: Task) -> TaskShell:
+        def hide(text: str) -> str:
+            return self.base.values.hide(task.id, text, self.base.clock.monotonic_ms())
+
+        return TaskShell(self.driver, task, hide)
+
     def _primary(self, task: Task, mounted_at: str) -> PsqlPrimary:
-        return PsqlPrimary(TaskShell(self.driver, task), mounted_at)
+        return PsqlPrimary(self.shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
         return ShellReplica(
-            TaskShell(self.driver, task),
+            self.shell(task),
             database,
             name=standby_name(standby.id),
             host=f"{task.slot}.{task.group}",

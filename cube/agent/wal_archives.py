@@ -26,7 +26,6 @@ from cube.model.storage.operations import (
 )
 from cube.model.volume_sets import set_or_alone
 from cube.postgres.adapters.primary import PsqlPrimary
-from cube.postgres.adapters.task_shell import TaskShell
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import archive, recovery
@@ -146,7 +145,7 @@ class _Store:
 
     def __init__(self, archives: NodeArchives, name: str, cache: ToolMount) -> None:
         self._repository, self._name, self._cache = archives.repository, name, cache
-        self._base, self._driver = archives.databases.base, archives.databases.driver
+        self._base, self._shell = archives.databases.base, archives.databases.shell
         self._volume = self._base.feed.state.storage.data_of(self._base.node_id, name).engine_name
         self._path = ""  # of the data directory in the volume
 
@@ -159,7 +158,7 @@ class _Store:
         if (task := database_task(state, self._base.node_id, self._name)) is None:
             return None
         mounted_at = mount_point(state, task, self._name)
-        primary = PsqlPrimary(TaskShell(self._driver, task), mounted_at)
+        primary = PsqlPrimary(self._shell(task), mounted_at)
         try:
             server = await primary.inspect() if await primary.open(is_exclusive=False) else None
             if server is None or refusal(server, mounted_at):

@@ -18,12 +18,14 @@ ERROR_BYTES_MAX = 4 << 10
 TIMEOUT_S = 60.0
 
 OnError = Callable[[bytes], Awaitable[None]]  # gets each piece of a script's standard error
+Hide = Callable[[str], str]  # redacts a task's secrets and variables, because viewers see failures
 
 
 class Script:
     """A running script. `errors` has the end of its standard error."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, hide: Hide) -> None:
+        self._hide = hide
         self.session = session
         self.errors = b""
 
@@ -44,7 +46,7 @@ class Script:
         lines = self.errors.decode(errors="replace").splitlines()
         told = [line for line in lines if "error:" in line.lower() or "FATAL:" in line]
         text = told[0] if told else " ".join(lines[-2:]) or "a command has failed"
-        return VolumeFailed(code, one_line(" ".join(text.split()), DETAIL_CHARS_MAX))
+        return VolumeFailed(code, one_line(" ".join(self._hide(text).split()), DETAIL_CHARS_MAX))
 
 
 @contextlib.asynccontextmanager
@@ -62,7 +64,8 @@ async def limited(timeout_s: float | None) -> AsyncIterator[None]:
 class TaskShell:
     """The shell of one attempt of a task. All methods raise only VolumeFailed."""
 
-    def __init__(self, driver: Driver, task: Task) -> None:
+    def __init__(self, driver: Driver, task: Task, hide: Hide) -> None:
+        self._hide = hide
         self._driver = driver
         self._task = task
 
@@ -70,7 +73,8 @@ class TaskShell:
         """Start a script, whose session the caller must close."""
         order = ExecOrder(argv=("sh", "-c", text, "sh", *arguments))
         async with limited(TIMEOUT_S):
-            return Script(await self._driver.open_exec(self._task.id, self._task.attempt, order))
+            session = await self._driver.open_exec(self._task.id, self._task.attempt, order)
+        return Script(session, self._hide)
 
     async def run(
         self,
