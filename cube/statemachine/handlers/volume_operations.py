@@ -611,7 +611,19 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
         _record_backup(draft, request, failure=failure)
     elif request.kind is OperationKind.FAILOVER:
         count_failed_failover(draft, request, failure)
+    elif operation.step is OperationStep.HOLDING and draft.level >= SINCE["Stream"]:
+        _restart_held(draft, request)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
+
+
+def _restart_held(draft: Draft, request: StartVolumeOperation) -> None:
+    """Restart a failed move's tasks that still seem to run, in case their agent died as they stopped."""
+    for held in tasks_of_set(
+        draft.base, set_or_alone(draft.base, request.source, request.names[0])
+    ):
+        task = draft.task(held.id)
+        if task is not None and held.live and held.state is TaskState.RUNNING and not held.one_off:
+            draft.put_task(msgspec.structs.replace(task, restart_after=task.attempt), "desired")
 
 
 def _record_backup(

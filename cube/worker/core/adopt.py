@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from cube.model.backoff import doubling_ms
 from cube.model.commands import TaskReport
 from cube.model.job import GroupSpec, JobType
@@ -17,7 +19,7 @@ from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
 from cube.worker.core.endings import fail_attempt
 from cube.worker.core.health import adopted_checks, uses_image_check
-from cube.worker.core.holds import HOLD
+from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.local_task import Cause, LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
@@ -125,6 +127,8 @@ def adopt(
         # happened long ago.
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
+        if subject.state is RunState.EXITED and _was_to_be_stopped(local, task, step):
+            subject = replace(subject, interrupted=subject.interrupted or "its agent restarted")
         apply_observation(local, subject, step)
         if subject.state is RunState.RUNNING and _may_have_unfinished_hooks(local, task):
             message = "the agent restarted, possibly before the post_start hooks had finished"
@@ -133,6 +137,15 @@ def adopt(
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)
     _adopt_missing(local, task, leader_now_ms, step)
+
+
+def _was_to_be_stopped(local: LocalTask, task: Task, step: StepContext) -> bool:
+    """Return True if an earlier agent may have stopped this service, only to start it again.
+
+    Its clean exit would otherwise count as the end of its work.
+    """
+    is_service = local.job_type in (JobType.SERVICE, JobType.SYSTEM) and not local.group.one_shot
+    return is_service and (task.restart_after >= local.attempt or is_on_hold(local, step))
 
 
 def _note_reported_failure(

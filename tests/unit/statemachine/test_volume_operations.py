@@ -73,6 +73,15 @@ def remove_job(cluster: Cluster) -> None:
     cluster.settle()
 
 
+def test_failed_move_asks_for_the_restart_of_a_task_whose_stop_was_not_reported() -> None:
+    cluster = running()
+    start(cluster, "move", "a", "b")
+    advance(cluster, "holding")
+    cluster.do(CANCEL)
+    task = cluster.live("web")[0]
+    assert task.restart_after == task.attempt
+
+
 def test_move_switches_the_copy_and_replaces_the_task_only_when_it_is_done() -> None:
     cluster = running()
     old, a = cluster.live("web")[0], cluster.node("a")

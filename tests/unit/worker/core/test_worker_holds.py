@@ -24,6 +24,8 @@ COPIES = {"data": LaunchCopy("data.cube-first1", must_exist=True)}
 class Holding(Bench):
     """A worker with one batch task that mounts the volume "data" and has restarts disabled."""
 
+    job_type = JobType.BATCH
+
     def __init__(self, task: Task, *found: Observation, held: str = "") -> None:
         self.held = held
         never = RestartPolicy(policy=RestartCondition.NEVER)
@@ -32,7 +34,7 @@ class Holding(Bench):
     def want(self, *tasks: Task, complete: bool = True) -> list[Any]:
         self.index += 1
         wanted = tuple(
-            i.AssignedTask(one, self.group, JobType.BATCH, copies=COPIES) for one in tasks
+            i.AssignedTask(one, self.group, self.job_type, copies=COPIES) for one in tasks
         )
         holds: dict[str, tuple[str, ...]] = {"move": (self.held,)} if self.held else {}
         return self.step(
@@ -130,6 +132,19 @@ def test_new_agent_takes_an_interrupted_attempt_for_held() -> None:
     assert (bench.first, bench.is_settled) == ([], True)
     [report] = bench.reported()
     assert (report.reason, report.exit_code) == ("volume_held", None)
+
+
+class HoldingService(Holding):
+    job_type = JobType.SERVICE
+
+
+@pytest.mark.parametrize(("held", "restart_after"), [("data", 0), ("", 1)])
+def test_service_that_a_dead_agent_had_stopped_is_not_taken_for_completed(
+    held: str, restart_after: int
+) -> None:
+    task = msgspec.structs.replace(RUNNING, restart_after=restart_after)
+    [report] = HoldingService(task, STOPPED, held=held).reported()
+    assert report.state in ("pending", "preparing") and report.attempt == 2
 
 
 def test_new_agent_starts_a_task_at_once_whose_hold_has_ended() -> None:
