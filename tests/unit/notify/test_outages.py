@@ -24,6 +24,7 @@ from cube.model.levels import usable
 from cube.model.lifecycle import Health, NodeStatus
 from cube.model.restarts import AnnounceRestart
 from cube.model.task import Task
+from cube.scheduler.restart import RELEASE_WAIT_MS
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.support.builders import facts, group, job
 from tests.support.volume_operations import volumes
@@ -220,6 +221,7 @@ async def test_job_is_named_with_its_node_and_then_by_itself_if_it_stays_down(
         world.do(c.RemoveNode(world.node(home)))
     else:
         world.down(home, NodeStatus.READY)
+        await schedule(rig, RELEASE_WAIT_MS // 1000)  # the lost task may still be writing
     await schedule(rig, 50)
     assert rig.titles()[1] == f"resolved: {home} is down"
     assert [title.split()[0] for title in rig.titles()[2:]] == ["web.g.0"]

@@ -37,6 +37,7 @@ FOREIGN = {  # Fields that have their own correction rule or are not in cluster 
     ("TokenRecord", "expires_at_ms"),
     ("SiteCertificate", "from_ms"),
     ("SiteCertificate", "until_ms"),
+    ("StartVolumeOperation", "until_ms"),  # compared with a database's own clock
 }
 
 
