@@ -65,7 +65,7 @@ def test_port_on_another_loopback_address_is_checked_on_that_address(
 def test_port_with_an_existing_listener_is_reported_as_taken() -> None:
     with socket.socket() as sshd:
         sshd.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sshd.bind((HERE, 0))
+        sshd.bind((HERE, *free_ports(1)))
         sshd.listen()
         wanted = frozenset({(Protocol.TCP, sshd.getsockname()[1])})
         held = HeldPorts()
