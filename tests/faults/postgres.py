@@ -18,7 +18,7 @@ from tests.application.base_images import POSTGRES, import_image
 from tests.application.team import Team
 from tests.e2e.harness import Json, wait_for
 from tests.faults.cluster import Agent
-from tests.faults.networked import networked
+from tests.faults.networked import empty_hosts
 from tests.support.programs import require
 
 T = TypeVar("T")
@@ -74,18 +74,18 @@ class Bank:
                 bufsize=0,
             )
 
+    def try_sql(self, *statements: str) -> list[str]:
+        """Run statements as a client outside the cluster. Return their output, or [] on failure."""
+        with self._psql(*(f"--command={one}" for one in statements)) as psql:
+            try:
+                output = psql.communicate(timeout=self.timeout_s)[0]
+            finally:
+                psql.kill()
+        return [output.decode().strip()] if psql.returncode == 0 else []
+
     def sql(self, *statements: str) -> str:
-        """Run statements as a client outside the cluster, as soon as the database answers."""
-
-        def attempt() -> list[str]:
-            with self._psql(*(f"--command={one}" for one in statements)) as psql:
-                try:
-                    output = psql.communicate(timeout=self.timeout_s)[0]
-                finally:
-                    psql.kill()
-            return [output.decode().strip()] if psql.returncode == 0 else []
-
-        return self.wait(f"the database runs {statements}", attempt)[0]
+        """Run statements as soon as the database answers."""
+        return self.wait(f"the database runs {statements}", lambda: self.try_sql(*statements))[0]
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -179,10 +179,16 @@ class Bank:
 
 
 @contextlib.contextmanager
-def new_bank(directory: Path, **variables: str) -> Iterator[Bank]:
-    """Yield three hosts that have the image, without deploying the job."""
+def new_bank(directory: Path, disk_mb: int = 0, **variables: str) -> Iterator[Bank]:
+    """Yield three hosts that have the image, without deploying the job.
+
+    With `disk_mb`, each host keeps its volumes on a disk of that size.
+    """
     require("apt-get", "docker", "psql", "restic", "rsync")
-    with networked(3, CUBE_CLUSTER_NODE_GRACE="5s", **variables) as cluster:
+    with empty_hosts(3, CUBE_CLUSTER_NODE_GRACE="5s", **variables) as cluster:
+        for number in (1, 2, 3) if disk_mb else ():
+            cluster.network.add_volumes_disk(number, disk_mb)
+        cluster.form(3)
         for agent in cluster.agents:
             import_image(cluster.network.engine(agent.number), POSTGRES)
         yield Bank(Team(cluster, directory))

@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import random
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
+
+import docker
 
 from tests.faults.cluster import Agent
+from tests.faults.databases import connect
 from tests.faults.postgres import VOLUME, Bank
+
+DISK_MB = 4096  # of each host; the files behind these disks are sparse
+# Writes that need more room, for a table and for WAL.
+_GROW_TABLE = "insert into ballast select generate_series(1, 50000)"
+_GROW_WAL = "select txid_current(), pg_switch_wal()"
+_OUT_OF_SPACE = re.compile(rb"(PANIC|FATAL): .*No space left on device")
 
 
 @dataclass
@@ -48,6 +61,30 @@ class Strike:
         yield
         agent.signal(signal.SIGCONT)
 
+    @contextlib.contextmanager
+    def full(self, agent: Agent) -> Iterator[None]:
+        """Fill the disk of a host's volumes, and write until its server has failed for lack of room."""
+        network, since = self.bank.team.cluster.network, time.time()
+        disk = network.engine_data(agent.number) / "volumes"
+        assert disk.is_mount(), "this would fill the machine's own disk"
+        writes = self.rng.choice([[_GROW_WAL], [_GROW_TABLE, _GROW_WAL]])
+
+        def has_failed() -> bool:
+            _take_free_space(disk / "filler")
+            for statement in writes:
+                self.bank.try_sql(statement)
+            with connect(network.engine(agent.number)) as engine:
+                for container in engine.containers(all=True):
+                    with contextlib.suppress(docker.errors.APIError):  # it has just been removed
+                        if _OUT_OF_SPACE.search(engine.logs(container["Id"], since=since)):
+                            return True
+            return False
+
+        self.bank.sql("create table if not exists ballast (n int)", "truncate ballast")
+        self.bank.wait("the server runs out of space", has_failed)
+        yield
+        (disk / "filler").unlink()
+
     def crash_agent(self, agent: Agent) -> None:
         agent.kill()
         self.bank.team.cluster.wait_ready(self.bank.team.cluster.start(agent))
@@ -60,6 +97,17 @@ class Strike:
             connection.fetch("POST", f"/v1/volumes/{VOLUME}/move", b"{}", headers) as response,
         ):
             assert response.status < 300, response.read()
+
+
+def _take_free_space(path: Path) -> None:
+    with path.open("ab") as file:
+        for step_bytes in (1 << 26, 1 << 20, 1 << 12):
+            try:
+                while True:
+                    os.posix_fallocate(file.fileno(), path.stat().st_size, step_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
 
 
 def home_dies(strike: Strike) -> None:
@@ -115,6 +163,17 @@ def swap_is_interrupted(strike: Strike) -> None:
             strike.pause(0, 8)
 
 
+def standby_disk_fills(strike: Strike) -> None:
+    with strike.full(strike.target):
+        strike.bank.wait_for_commit()
+        strike.pause(0, 20)
+
+
+def home_disk_fills(strike: Strike) -> None:
+    with strike.full(strike.home):
+        strike.pause(0, 20)
+
+
 KINDS: dict[str, Callable[[Strike], None]] = {
     fault.__name__.replace("_", "-"): fault
     for fault in (
@@ -126,5 +185,7 @@ KINDS: dict[str, Callable[[Strike], None]] = {
         agent_crashes_in_failover,
         both_die,
         swap_is_interrupted,
+        standby_disk_fills,
+        home_disk_fills,
     )
 }
