@@ -77,7 +77,8 @@ class ClusterClock:
         return self._clocks.off_ms(node_id) if self.is_synced else None
 
     def offset_of(self, node_id: NodeId) -> int:
-        return 0 if self._clocks is None else self._clocks.off_ms(node_id) or 0
+        """Return how far a node's clock is presumed to be ahead, or 0 if this node is not the leader."""
+        return 0 if self._clocks is None else self._clocks.presumed_off_ms(node_id)
 
     def end(self) -> None:
         """Discard the collected clock readings, because another node is now the leader."""

@@ -27,14 +27,14 @@ T = TypeVar("T")
 Scenario = Callable[[Cluster], Coroutine[Any, Any, T]]
 
 
-def run_in_subprocess(scenario: Scenario[T]) -> T:
+def run_in_subprocess(scenario: Scenario[T], size: int = 3) -> T:
     """Run the scenario in a separate process and return its result."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(run_scenario, scenario).result()
+        return process.submit(run_scenario, scenario, size).result()
 
 
-def run_scenario(scenario: Scenario[T]) -> T:
-    cluster, found = Cluster(seed=3, size=3), []
+def run_scenario(scenario: Scenario[T], size: int) -> T:
+    cluster, found = Cluster(seed=3, size=size), []
 
     async def main() -> None:
         found.append(await scenario(cluster))

@@ -82,6 +82,17 @@ class Clocks:
         epoch_ms = self._epoch_of(node_id)
         return None if epoch_ms is None else epoch_ms - self.epoch_ms
 
+    def presumed_off_ms(self, node_id: NodeId) -> int:
+        """Return a node's offset, or the leader's own while the node's is unknown.
+
+        A new leader knows only its own clock. If it took the others to be right, leaders with wrong
+        clocks would hand over to each other for ever, and none would stay to hear the majority.
+        """
+        off_ms = self.off_ms(node_id)
+        if off_ms is None and self._leader is not None:
+            off_ms = self.off_ms(self._leader)
+        return off_ms or 0
+
     def _epoch_of(self, node_id: NodeId) -> int | None:
         """Return the epoch of a node's clock, or None if its few readings may all have been late."""
         if node_id not in self._readings:
