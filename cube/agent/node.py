@@ -8,6 +8,7 @@ keys, images) runs in separate loops.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -151,6 +152,10 @@ class Node:
         See WorkerLoop.wait_until_held.
         """
         await self._worker_loop.wait_until_held(operation_id)
+
+    def hold(self, name: str) -> contextlib.AbstractContextManager[None]:
+        """Keep the tasks that mount the volume stopped. See WorkerLoop.hold."""
+        return self._worker_loop.hold(name)
 
     def _make_gossip(self) -> GossipLoop:
         me, outside = self._me, self._outside

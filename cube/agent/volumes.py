@@ -46,8 +46,8 @@ from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 
 if TYPE_CHECKING:
-    from cube.agent.databases import NodeDatabases
-    from cube.agent.wal_archives import NodeArchives
+    from cube.postgres.databases import NodeDatabases
+    from cube.postgres.wal_archives import NodeArchives
     from cube.volumes.adapters.toolbox import Toolbox
 
 
@@ -117,16 +117,20 @@ class NodeVolumes:
 
     @functools.cached_property
     def databases(self) -> NodeDatabases:
-        from cube.agent.databases import NodeDatabases
+        from cube.postgres.databases import NodeDatabases
 
         if self._parts is None:
             raise VolumeFailed(FailureCode.ENGINE, "this node does not run containers")
         node, outside = self._parts
         pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         return NodeDatabases(
-            base=self._base,
+            node_id=node.id,
+            states=outside.feed,
+            clock=self._base.time,
+            values=self._base.values,
             driver=outside.drivers["docker"],
             propose=node.proposer.propose,
+            hold=node.hold,
             new_id=outside.new_id,
             toolbox=lambda: self.toolbox,
             disk=lambda: self.disk,
@@ -144,7 +148,7 @@ class NodeVolumes:
 
     @functools.cached_property
     def archives(self) -> NodeArchives:
-        from cube.agent.wal_archives import NodeArchives
+        from cube.postgres.wal_archives import NodeArchives
 
         return NodeArchives(self.databases, self.backups.repository)
 

@@ -20,10 +20,10 @@ from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.diagnostics.site_names import site_findings
 from cube.model.diagnostics.volume_backups import (
     BackupStatus,
+    describe_backup_failure,
     repository_warnings,
     watched_volumes,
 )
-from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import (
     describe_exposure,
     describe_loss,
@@ -38,7 +38,7 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.sessions import one_line
-from cube.model.storage.operations import FailureCode, OperationKind
+from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
 from cube.model.units import format_duration, listed
 from cube.model.volume_claims import records_named
@@ -361,14 +361,13 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             why = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
         if volume.running_ms:
             why += f"; a backup has been running for {format_duration(volume.running_ms)}"
-        if data.backup_failure is not None:
-            cause = describe_failure(
-                data.backup_failure, OperationKind.BACKUP, data.name, volume.node
-            )
+        if cause := describe_backup_failure(data, volume.node):
             code, why = FindingCode.BACKUP_FAILED, f"{cause.why}; {why}"
-            if data.backup_failure.code is FailureCode.REPOSITORY_GONE:
+            if cause.code == FailureCode.REPOSITORY_GONE:
                 why += f"; {cause.hint}"
-            elif hint := freeze_hint(state, data.node_id, data.name, data.backup_failure):
+            elif data.backup_failure and (
+                hint := freeze_hint(state, data.node_id, data.name, data.backup_failure)
+            ):
                 why += f"; {hint}"
         yield Finding(code, data.name, detail=why, is_implied=_is_absent(state, data.node_id))
 

@@ -30,7 +30,6 @@ from cube.model.storage.standbys import Failover
 from cube.model.views.volumes import (
     BackupView,
     FailoverView,
-    FailureView,
     OperationView,
     SetAsideView,
     StandbyView,
@@ -97,12 +96,6 @@ def last_backup_view(data: VolumeData) -> BackupView | None:
     return BackupView(
         snapshot=backup.snapshot, at=rfc3339(backup.at_ms), size_bytes=backup.size_bytes
     )
-
-
-def backup_failure_view(data: VolumeData, node: str) -> FailureView | None:
-    if data.backup_failure is None:
-        return None
-    return describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, node)
 
 
 def snapshot_view(state: ClusterState, snapshot: VolumeSnapshot, data: VolumeData) -> BackupView:

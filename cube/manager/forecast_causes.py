@@ -12,7 +12,7 @@ import msgspec
 from cube.manager.host_loss import HostLoss
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
-from cube.model.diagnostics.volume_standbys import stream_cause
+from cube.model.diagnostics.volume_standbys import postgres_hint, stream_cause
 from cube.model.failovers import usable_copy
 from cube.model.job import JobType
 from cube.model.storage.copies import copied_volumes
@@ -232,7 +232,6 @@ def _of_volume(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause:
     state, home = after.state, after.state.name_of_node(volume.node_id)
     volume_set, mounts = set_or_alone(state, volume.node_id, volume.name), _key(job, name, "mounts")
     options = options_of_set(state, volume_set)
-    both = _set_options(job, volume.name, standby="1m", max_loss="5m")
     if volume_set.names != volume_set.named_volumes:
         reason = f"it needs a host directory on {home}, which cannot have a standby"
         return Cause(reason, f"use named volumes in {mounts}, and give them a standby")
@@ -246,7 +245,10 @@ def _of_volume(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause:
             fix = f"add :ro wherever those files are mounted, or {fix}"
         return Cause(f"volume {volume.name} is only on {home}", fix)
     if not options.standby_ms:
-        return Cause(f"volume {volume.name} is only on {home}", both)
+        fix = _set_options(job, volume.name, standby="1m", max_loss="5m")
+        if postgres_hint(state, volume.node_id, volume.name):
+            fix = _set_options(job, volume.name, standby="postgres")
+        return Cause(f"volume {volume.name} is only on {home}", fix)
     return _of_standby(after, job, name, volume, volume_set)
 
 

@@ -36,7 +36,11 @@ def _trusted(
 
 
 def closed_to_containers(state: ClusterState, step: Middleware) -> Middleware:
-    """Return the step without the nodes in its allow list, unless that includes all tasks anyway."""
+    """Return the middleware with the nodes' own addresses removed from its allow list.
+
+    A container's request to another node seems to come from the container's host, and would
+    otherwise pass. A list that covers the cluster's network admits containers, and is left alone.
+    """
     if not step.allow:
         return step
     tasks = IPv4Network(state.settings.network.range or "0.0.0.0/0")

@@ -58,7 +58,11 @@ def asks_for_stream(job: Job | None, name: str) -> bool:
 
 
 def mount_point(state: ClusterState, task: Task, name: str) -> str:
-    """Return the path at which the task mounts the whole volume, or else the volume's name."""
+    """Return the path in the task's container at which the volume's root is mounted.
+
+    If the task mounts only a subdirectory, return the volume's name. No data directory is inside
+    that, so the server is refused.
+    """
     group = state.group_of(task)
     mounts = () if group is None else group.mounts
     paths = [one.target for one in mounts if one.source == name and not one.subpath]

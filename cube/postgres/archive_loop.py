@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
+from cube.model.storage.operations import VolumeFailure
+from cube.model.storage.streams import RecordArchive
 from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import set_of
 from cube.ports.clock import Clock
@@ -25,7 +29,7 @@ from cube.postgres.core.archive import (
     needs_base,
     next_piece,
 )
-from cube.postgres.workers import Workers
+from cube.postgres.workers import Workers, is_accepted
 
 UPLOAD_S = 60.0
 STARTING_S = 5.0  # how often a server that does not answer yet is asked
@@ -35,6 +39,7 @@ TIDY_MS = 3_600_000
 BASE_MS_MIN = 3_600_000  # between the base backups that gaps cause
 FORGET_TIMEOUT_S = 120.0  # restic needs the repository to itself, and uploads wait meanwhile
 FLUSH_TIMEOUT_S = 120.0
+FAILURES_MAX = 2  # in a row, before one is recorded; a single one may be due to a restart
 
 _log = logging.getLogger(__name__)
 
@@ -66,9 +71,11 @@ class ArchiveLoop:
     node_id: NodeId
     states: States
     clock: Clock
+    propose: Propose
     store: Callable[[str], contextlib.AbstractAsyncContextManager[WalStore]]
     start_backup: Callable[[str], Awaitable[bool]]
     _archivers: dict[str, _Archiver] = field(default_factory=dict)
+    _failures: Counter[str] = field(default_factory=Counter)
 
     async def run(self) -> None:
         await Workers(self.states, self._wanted, self._keep_archiving).run()
@@ -79,7 +86,23 @@ class ArchiveLoop:
             try:
                 await within(FLUSH_TIMEOUT_S, archiver.upload(is_forced=True))
             except VolumeFailed as error:
-                _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
+                await self.on_failed(name, error)
+
+    async def on_failed(self, name: str, error: VolumeFailed) -> None:
+        _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
+        self._failures[name] += 1
+        if self._failures[name] >= FAILURES_MAX:
+            await self._record(name, error.failure)
+
+    async def on_up_to_date(self, name: str) -> None:
+        del self._failures[name]
+        await self._record(name, None)
+
+    async def _record(self, name: str, failure: VolumeFailure | None) -> None:
+        known = self.states.state.storage.data_of(self.node_id, name).archive_failure
+        if (known and known.code) != (failure and failure.code):
+            body = RecordArchive(node_id=self.node_id, name=name, failure=failure)
+            await is_accepted(self.propose, self.node_id, body)
 
     def _wanted(self, state: ClusterState) -> dict[str, object]:
         settings = state.settings.volumes
@@ -97,7 +120,7 @@ class ArchiveLoop:
                     self._archivers[name] = _Archiver(self, name, store)
                     await self._archivers[name].run()
             except VolumeFailed as error:
-                _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
+                await self.on_failed(name, error)
             finally:
                 self._archivers.pop(name, None)
             await asyncio.sleep(UPLOAD_S)
@@ -129,12 +152,14 @@ class _Archiver:
                     await within(FORGET_TIMEOUT_S, self._store.forget(expired))
                 is_first = self._is_on and self._uploaded is None
                 position = await self.upload()
+                if position is not None or not self._is_on:
+                    await self._loop.on_up_to_date(self._name)
                 if is_first:
                     pause_s = FIRST_BASE_S if position else STARTING_S
                 elif position is not None:
                     await self._ensure_base(position.chain(self._lineage))
             except VolumeFailed as error:
-                _log.warning("wal_not_archived volume=%s cause=%r", self._name, str(error))
+                await self._loop.on_failed(self._name, error)
             await asyncio.sleep(pause_s)
 
     async def upload(self, *, is_forced: bool = False) -> Position | None:

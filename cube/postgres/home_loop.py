@@ -42,6 +42,9 @@ STARTING_MS_MAX = 600_000  # after this, a server that has not answered is repor
 FAILURES_MAX = 3  # in a row; fewer may just be a server that is restarting
 LAG_STEP_BYTES = 64 << 20  # the replay lag is recorded in these steps, so that it rarely changes
 
+# Keeps the tasks that mount a volume stopped, without needing a leader.
+Hold = Callable[[str], contextlib.AbstractContextManager[None]]
+
 _log = logging.getLogger(__name__)
 
 
@@ -56,6 +59,7 @@ class HomeLoop:
     states: States
     clock: Clock
     propose: Propose
+    hold: Hold
     primary: Callable[[Task, str], Primary]
     password: Callable[[str], str]
 
@@ -134,6 +138,9 @@ class _Watch:
                 step = self._gate.next_step(
                     seen, self._standby, now_ms(), may_join=self._may_join()
                 )
+                if step is Step.STOP:
+                    await self._stay_stopped()
+                    return
                 if step is Step.CHECKPOINT:
                     # They can take minutes, in which a standby that dies must still be noticed.
                     await _cancel(checkpoints)
@@ -148,6 +155,14 @@ class _Watch:
                 await asyncio.sleep(POLL_S if step is Step.WAIT else POLL_S / 4)
         finally:
             await _cancel(checkpoints)
+
+    async def _stay_stopped(self) -> None:
+        """Keep the database stopped until the log shows that it has not been replaced."""
+        _log.warning("database_cut_off volume=%s", self._name)
+        await self.primary.close()
+        with self._loop.hold(self._name):
+            while not await self._release():  # noqa: ASYNC110
+                await asyncio.sleep(RETRY_S)
 
     def _may_join(self) -> bool:
         standby = self._standby

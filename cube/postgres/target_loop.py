@@ -25,6 +25,7 @@ from cube.ports.volumes import VolumeDisk
 from cube.postgres.core.interface import Following, Replica
 from cube.postgres.core.reuse import Refill, refill_of
 from cube.postgres.workers import Workers, is_accepted
+from cube.volumes.moves import check_space
 
 POLL_S = 1.0
 IN_SYNC_POLL_S = 10.0  # also how often the configuration files are copied
@@ -33,7 +34,6 @@ FAILURES_MAX = 3  # in a row, before the first is recorded; the primary may just
 STUCK_MS = 300_000  # a copy that cannot follow a reachable primary for this long is seeded again
 START_TIMEOUT_S = 120.0
 PERCENT_STEP = 5
-SPARE_DIVISOR = 5  # a fifth of the database's size must be left for its WAL
 
 _log = logging.getLogger(__name__)
 
@@ -214,9 +214,7 @@ class TargetLoop:
 
     async def _seed(self, standby: Standby, replica: Replica, size_bytes: int) -> None:
         await replica.erase()
-        needed_bytes = size_bytes + size_bytes // SPARE_DIVISOR
-        if (free_bytes := await self.disk().free_bytes()) < needed_bytes:
-            raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+        await check_space(self.disk(), size_bytes)
         reported = 0
 
         async def on_percent(percent: int) -> None:

@@ -10,10 +10,10 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
+from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
-from cube.model.storage.streams import StreamCommand
 
 STOPPING_POLL_S = 0.1
 
@@ -58,7 +58,7 @@ class Workers:
             await asyncio.wait([self._running[key][1]])
 
 
-async def is_accepted(propose: Propose, node_id: NodeId, body: StreamCommand) -> bool:
+async def is_accepted(propose: Propose, node_id: NodeId, body: Body) -> bool:
     """Propose the command, and return True if it is known to have been accepted."""
     try:
         return isinstance((await propose(body, actor=f"node:{node_id}")).outcome, Done)

@@ -36,7 +36,13 @@ from cube.model.storage.standbys import (
     FenceFailover,
     RecordStandbyRound,
 )
-from cube.model.storage.streams import RecordStream, ReleaseCommits, StartStandbyTask, StreamCommand
+from cube.model.storage.streams import (
+    RecordArchive,
+    RecordStream,
+    ReleaseCommits,
+    StartStandbyTask,
+    StreamCommand,
+)
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
 from cube.statemachine.actors import announce, announce_leader
@@ -261,7 +267,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return repositories.change(draft, body)
         case AssignStandby() | EndStandby() | RecordStandbyRound():
             return standbys.change(draft, body)
-        case RecordStream() | ReleaseCommits() | StartStandbyTask():
+        case RecordStream() | ReleaseCommits() | StartStandbyTask() | RecordArchive():
             return streams.change(draft, body)
         case FenceFailover() | AcknowledgeFailover():
             return failovers.change(draft, body)

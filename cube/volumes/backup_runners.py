@@ -19,10 +19,10 @@ from cube.model.volume_sets import VolumeSet, set_of, set_or_alone, tasks_of_set
 from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
 from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
-from cube.volumes.core.moves import app_of_volume, space_needed_bytes
+from cube.volumes.core.moves import app_of_volume
 from cube.volumes.core.restic_output import app_tags, retention_tag, size_tags, volume_tags
 from cube.volumes.core.retention import retention_of
-from cube.volumes.moves import PullImage, pull_images
+from cube.volumes.moves import PullImage, check_space, pull_images
 from cube.volumes.operation_loop import RunningOperation
 from cube.volumes.standby_loop import StandbyLoop
 
@@ -160,13 +160,6 @@ async def undo(operation: RunningOperation, disk: VolumeDisk, pull_image: PullIm
             raise VolumeFailed(FailureCode.NO_DATA, copy.engine_name)
     if request.source != request.target:
         await pull_images(pull_image, state, set_or_alone(state, request.source, request.names[0]))
-
-
-async def check_space(disk: VolumeDisk, size_bytes: int) -> None:
-    """Raise VolumeFailed unless the disk has room for this much data."""
-    needed_bytes, free_bytes = space_needed_bytes(size_bytes), await disk.free_bytes()
-    if needed_bytes > free_bytes:
-        raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
 
 
 def _set_of(operation: RunningOperation) -> VolumeSet:

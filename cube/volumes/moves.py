@@ -71,7 +71,8 @@ class MoveRunner:
         if self._promoter is not None and await self._swap(operation, self._promoter):
             return
         disk, transfer = self._disk(), self._transfer(request)
-        await _check_space(disk, transfer)
+        usages = await transfer.measure()
+        await check_space(disk, sum(usage.size_bytes for usage in usages.values()))
         await pull_images(self._pull_image, operation.state, volume_set)
         for name in request.names:
             app = moves.app_of_volume(operation.state, name)
@@ -179,11 +180,10 @@ async def _seed(disk: VolumeDisk, copy: StandbyCopy | None, request: StartVolume
             _log.warning("volume_not_seeded id=%s cause=%r", request.id, str(error))
 
 
-async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:
-    usages = await transfer.measure()
-    needed_bytes = moves.space_needed_bytes(sum(usage.size_bytes for usage in usages.values()))
-    free_bytes = await disk.free_bytes()
-    if free_bytes < needed_bytes:
+async def check_space(disk: VolumeDisk, size_bytes: int) -> None:
+    """Raise VolumeFailed unless the disk has room for this much data."""
+    needed_bytes, free_bytes = moves.space_needed_bytes(size_bytes), await disk.free_bytes()
+    if needed_bytes > free_bytes:
         raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
 
 

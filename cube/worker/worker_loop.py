@@ -8,7 +8,7 @@ import functools
 import itertools
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -25,8 +25,10 @@ from cube.model.levels import DRAIN_LEVEL, GIVE_UP_LEVEL
 from cube.model.listening import awaited_ports
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
+from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_contents import launch_copies, resumed_by
 from cube.model.volume_sets import may_freeze
@@ -43,6 +45,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.endings import why_stopping
 from cube.worker.core.health import may_await_ports
+from cube.worker.core.holds import CUT_OFF_HOLD
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
@@ -152,6 +155,7 @@ class WorkerLoop:
         self._last_queued: tuple[list[Task], bool, Storage, Shutdown | None, int] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()
+        self._cut_off: tuple[str, ...] = ()  # see hold()
         # holds at most one result per task and per check, one view of the state, and HINTS_MAX hints
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
         # the newest assignments, which replace any older assignments read from the queue
@@ -281,7 +285,7 @@ class WorkerLoop:
         ):
             self._last_queued = (tasks, is_caught_up, state.storage, shutdown, state.level)
             is_waiting = self._newest is not None
-            self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
+            self._newest = assignments_of(state, tasks, self._node_id, is_caught_up, self._cut_off)
             if not is_waiting:
                 self._inputs.put_nowait(self._newest)
         if is_caught_up and self._next_images is not None:
@@ -329,6 +333,19 @@ class WorkerLoop:
         """
         while operation_id not in self._settled_holds:
             await self._holds_changed.wait()
+
+    @contextlib.contextmanager
+    def hold(self, name: str) -> Iterator[None]:
+        """Keep the tasks that mount the volume stopped, because this node may have lost them."""
+        self._set_cut_off((*self._cut_off, name))
+        try:
+            yield
+        finally:
+            self._set_cut_off(tuple(one for one in self._cut_off if one != name))
+
+    def _set_cut_off(self, names: tuple[str, ...]) -> None:
+        self._cut_off, self._last_queued = names, None
+        self._queue_assignments(self._states.state)
 
     def _update_holds(self) -> None:
         before, self._settled_holds = self._settled_holds, self._worker.settled_holds
@@ -638,7 +655,11 @@ class WorkerLoop:
 
 
 def assignments_of(
-    state: ClusterState, tasks: list[Task], node_id: NodeId, is_caught_up: bool
+    state: ClusterState,
+    tasks: list[Task],
+    node_id: NodeId,
+    is_caught_up: bool,
+    cut_off: tuple[str, ...] = (),
 ) -> i.Assignments:
     """Build the state machine's Assignments input from the cluster state."""
     node = state.nodes.get(node_id)
@@ -650,6 +671,8 @@ def assignments_of(
     if node is not None and node.shutdown is not None:
         copied = (one.names for one in state.storage.standbys if one.source == node_id)
         holds[SHUTDOWN_HOLD] = (*itertools.chain(*copied), *node.shutdown.tasks)
+    if cut_off:
+        holds[CUT_OFF_HOLD] = cut_off
     return i.Assignments(
         tasks=tuple(_assigned_task(state, task) for task in tasks),
         index=state.index,
@@ -670,7 +693,8 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     group, is_starting = state.group_of(task), task.live and not task.serving
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
-    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits)
+    is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))
+    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits, is_database)
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

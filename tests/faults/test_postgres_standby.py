@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Iterator
 
@@ -10,8 +11,9 @@ import pytest
 from tests.application.base_images import import_image
 from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.faults.cluster import Agent
-from tests.faults.databases import connect
+from tests.faults.databases import connect, servers_on
 from tests.faults.postgres import VOLUME, Bank, new_bank
+from tests.faults.postgres_faults import Strike
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
 
@@ -94,6 +96,18 @@ def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(ba
         assert not bank.volume()["standby"]["automatic"]
         bank.team.cluster.wait_ready(bank.team.cluster.start(home))
         assert bank.wait_until_in_sync()[0] == home
+    bank.check_ledger()
+
+
+def test_home_that_is_cut_off_stops_its_database(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    hosts = bank.team.cluster.network
+    with bank.writing():
+        with Strike(bank, random.Random(0), home, target).cut(home):
+            bank.wait("the old server has stopped", lambda: not servers_on(hosts, home.number))
+            bank.wait_for_commit()
+        assert bank.wait_until_in_sync()[0] == target
+        bank.wait("all nodes are ready", lambda: bank.team.cluster.all_ready(hosts.count))
     bank.check_ledger()
 
 

@@ -438,6 +438,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(sb.FenceFailover, term=st.just(1), id=OPERATIONS, silent_ms=st.integers(-1, 1)),
         st.builds(sb.AcknowledgeFailover, OPERATIONS),
         st.builds(streams.RecordStream, id=OPERATIONS, step=st.sampled_from(streams.StreamStep)),
+        st.builds(streams.RecordArchive, node_id=NODES, name=VOLUMES),
         st.builds(
             streams.ReleaseCommits,
             node_id=NODES,

@@ -79,6 +79,7 @@ class Databases(Volumes):
             states=outside.feed,
             clock=outside.clock,
             propose=node.proposer.propose,
+            hold=node.hold,
             primary=lambda task, _: FakePrimary(self, host, task),
             password=password,
         )

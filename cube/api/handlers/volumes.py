@@ -20,13 +20,13 @@ from cube.api.handlers.forecast import standby_views
 from cube.api.lookup import CANDIDATES_MAX, find_node, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import (
-    backup_failure_view,
     failover_view,
     last_backup_view,
 )
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.missing_data import missing_everywhere
+from cube.model.diagnostics.volume_backups import describe_backup_failure
 from cube.model.diagnostics.volume_standbys import failovers_of, watched_sets
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
@@ -141,7 +141,7 @@ def _view(
         created_at=rfc3339(volume.created_at_ms),
         lost=bool(volume.lost_with),
         backup=last_backup_view(data),
-        backup_failure=backup_failure_view(data, state.name_of_node(volume.node_id)),
+        backup_failure=describe_backup_failure(data, state.name_of_node(volume.node_id)),
         backup_interval=backup_interval,
         operation=next(using, None),
         engine_name=data.engine_name,

@@ -110,7 +110,7 @@ from cube.model.storage.standbys import (
     FenceFailover,
     RecordStandbyRound,
 )
-from cube.model.storage.streams import RecordStream, ReleaseCommits, StartStandbyTask
+from cube.model.storage.streams import RecordArchive, RecordStream, ReleaseCommits, StartStandbyTask
 from cube.model.storage.volumes import RelocateVolume
 
 __all__ = [
@@ -218,6 +218,7 @@ Body = (
     | RecordStream
     | ReleaseCommits
     | StartStandbyTask
+    | RecordArchive
     | FenceFailover
     | AcknowledgeFailover
     | ClaimRepository

@@ -13,6 +13,7 @@ from cube.model.storage.operations import CheckStage, FailureCode, OperationKind
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
+from cube.model.views.volumes import FailureView
 from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
 from cube.model.volume_options import DEFAULT_OPTIONS, options_of_set
 from cube.model.volume_sets import set_or_alone
@@ -83,7 +84,7 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
             continue  # it must not be backed up, and has a warning of its own
         running_ms = now_ms - started_at_ms.get((name, node_id), now_ms)
         is_slow = running_ms > max(SLOW_MS_MIN, interval_ms * SLOW_PERCENT // 100)
-        if has_repository and data.backup_failure is not None:
+        if has_repository and (data.backup_failure or data.archive_failure):
             status = BackupStatus.FAILING
         elif has_repository and data.backup is not None:
             is_late = is_slow or now_ms - data.backup.at_ms > LATE_INTERVALS * interval_ms
@@ -93,6 +94,17 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
             status = BackupStatus.OK if is_new else BackupStatus.MISSING
         watched.append(WatchedVolume(data, state.name_of_node(node_id), status, running_ms))
     return watched
+
+
+def describe_backup_failure(data: VolumeData, node: str) -> FailureView | None:
+    """Describe why the volume's last backup or the upload of its WAL failed, if either did."""
+    if data.backup_failure is not None:
+        return describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, node)
+    if data.archive_failure is None:
+        return None
+    view = describe_failure(data.archive_failure, OperationKind.BACKUP, data.name, node)
+    why = f"its WAL is not being uploaded, so recent commits cannot be restored: {view.why}"
+    return msgspec.structs.replace(view, why=why)
 
 
 def is_repository_exposed(state: ClusterState) -> bool:
@@ -147,10 +159,10 @@ def _subject(volumes: list[WatchedVolume]) -> str:
 
 def _failure(volume: WatchedVolume, now_ms: int) -> str:
     data = volume.data
-    assert data.backup_failure is not None
-    failure = describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, volume.node)
+    failure = describe_backup_failure(data, volume.node)
+    assert failure is not None
     hint = f"cube volume backup {data.name} tries again"
-    if data.backup_failure.code is FailureCode.REPOSITORY_GONE:
+    if failure.code == FailureCode.REPOSITORY_GONE:
         hint = failure.hint
     last = "it has no backup"
     if data.backup is not None:

@@ -180,6 +180,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     - `lineage`: an id of the database's history, which changes when a restore, import or undo
       replaces the data. It is empty if the volume has never had a streaming standby.
+    - `archive_failure`: why the database's WAL is not being uploaded, or None.
     """
 
     node_id: NodeId
@@ -197,6 +198,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     is_unchanged: bool = False
     is_replicated: bool = False
     lineage: str = ""
+    archive_failure: VolumeFailure | None = None
 
     @property
     def engine_name(self) -> str:

@@ -103,4 +103,12 @@ class StartStandbyTask(msgspec.Struct, frozen=True, kw_only=True, tag="stream_ta
     previous: TaskId
 
 
-StreamCommand = RecordStream | ReleaseCommits | StartStandbyTask
+class RecordArchive(msgspec.Struct, frozen=True, kw_only=True, tag="stream_archive"):
+    """A home's command to set VolumeData.archive_failure."""
+
+    node_id: NodeId
+    name: str
+    failure: VolumeFailure | None = None
+
+
+StreamCommand = RecordStream | ReleaseCommits | StartStandbyTask | RecordArchive

@@ -16,7 +16,8 @@ the primary cannot acknowledge another without it. It rests on five rules.
 5. Promoting. The target stops the promoted server before any client can reach it, so a home that
    returns can still abandon the failover.
 
-No rule depends on a clock. Time decides only when a slow standby is given up.
+No rule depends on a clock. Time decides only when a slow standby is given up, and when a server that
+may have been replaced is stopped, which limits how long its clients can read old data.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from cube.model.storage.standbys import Standby
 PREFIX = "cube_standby_"  # of the names of Cube's standbys and of their replication slots
 STALL_MS = 3_000  # how long commits wait for a standby that does not answer
 CLOSE_MS = 1_000  # a standby may join once it is at most this far behind
+CUT_OFF_MS = 30_000  # how long a server runs with neither its standby nor an accepted release
 REJOIN_MS = 5_000  # keeps a slow standby from stalling commits all the time
 
 
@@ -57,6 +59,7 @@ class Step(enum.Enum):
     PROPOSE_IN_SYNC = enum.auto()  # for Gate.round
     PROPOSE_RELEASE = enum.auto()  # call on_released() if it is accepted
     CLEAR = enum.auto()  # let commits go on without a standby
+    STOP = enum.auto()  # keep the server stopped until a release is accepted
 
 
 class _Phase(enum.Enum):
@@ -80,12 +83,15 @@ class Gate:
         self._goal = 0  # the position that a joining standby must reach
         self._mark: tuple[int, int] | None = None  # a position that it has yet to confirm, and when
         self._join_at_ms = 0
+        self._stop_at_ms: int | None = None
 
     def next_step(
         self, seen: Replication, standby: Standby | None, now_ms: int, *, may_join: bool
     ) -> Step:
         """Return what to do. `may_join` is False if the standby is known not to work."""
         is_close, is_stalled = self._measure(seen, now_ms)
+        if not is_stalled or self._phase is _Phase.RELEASED:
+            self._stop_at_ms = None
         if self._phase is _Phase.RELEASED:
             self._phase = _Phase.IDLE
             return Step.CLEAR if seen.waits_for.startswith(PREFIX) else Step.WAIT
@@ -94,7 +100,9 @@ class Gate:
         if seen.waits_for.startswith(PREFIX) and (is_stalled or not (is_required and is_wanted)):
             self._phase = _Phase.IDLE
             self._join_at_ms = now_ms + (REJOIN_MS if is_stalled and is_required else 0)
-            return Step.PROPOSE_RELEASE
+            if self._stop_at_ms is None:
+                self._stop_at_ms = now_ms + CUT_OFF_MS
+            return Step.STOP if now_ms >= self._stop_at_ms else Step.PROPOSE_RELEASE
         if standby is None or standby.in_sync:
             self._phase = _Phase.IDLE
             # Somebody else has changed the setting.

@@ -118,7 +118,12 @@ def forget_backups(draft: Draft) -> None:
             volume_operations.fail(draft, operation, VolumeFailure(FailureCode.CANCELLED))
     data = {
         key: msgspec.structs.replace(
-            one, backup=None, backup_failure=None, backup_failures=0, backup_tried_at_ms=0
+            one,
+            backup=None,
+            backup_failure=None,
+            backup_failures=0,
+            backup_tried_at_ms=0,
+            archive_failure=None,
         )
         for key, one in draft.storage.data.items()
     }

@@ -17,6 +17,7 @@ from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeF
 from cube.model.storage.standbys import Standby, StandbyCopy
 from cube.model.storage.streams import (
     Database,
+    RecordArchive,
     RecordStream,
     ReleaseCommits,
     StartStandbyTask,
@@ -39,6 +40,8 @@ _OUTDATED = Rejected(RejectReason.REFUSED, "the standby has changed")
 def change(draft: Draft, body: StreamCommand) -> Outcome:
     if isinstance(body, ReleaseCommits):
         return _release(draft, body)
+    if isinstance(body, RecordArchive):
+        return _record_archive(draft, body)
     standby = draft.storage.standby(body.id)
     if standby is None or standby.stream is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no streaming standby {body.id}")
@@ -70,9 +73,21 @@ def _release(draft: Draft, body: ReleaseCommits) -> Outcome:
     return Done()
 
 
+def _record_archive(draft: Draft, body: RecordArchive) -> Outcome:
+    data = draft.storage.data_of(body.node_id, body.name)
+    if not data.lineage:
+        return Rejected(RejectReason.NOT_FOUND, f"the node has no database in {body.name}")
+    put_data(draft, replace(data, archive_failure=_shortened(body.failure)))
+    return Done()
+
+
+def _shortened(failure: VolumeFailure | None) -> VolumeFailure | None:
+    return failure and replace(failure, detail=failure.detail[:DETAIL_CHARS_MAX])
+
+
 def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -> Standby | None:
     """Return the standby after the step, or None if the step is outdated."""
-    failure = body.failure and replace(body.failure, detail=body.failure.detail[:DETAIL_CHARS_MAX])
+    failure = _shortened(body.failure)
     match body.step:
         case StreamStep.PREPARED if body.database is not None:
             return replace(standby, stream=_prepared(draft, standby, stream, body.database))

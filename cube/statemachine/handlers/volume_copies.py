@@ -80,7 +80,10 @@ def keep_moved_copies(draft: Draft, name: str) -> None:
 
 
 def end_reuse(draft: Draft, name: str) -> None:
-    """Keep standbys from overwriting the volume's old copies, which the current one may not cover."""
+    """Forbid standbys to overwrite the volume's set-aside copies.
+
+    Call this when the current copy is replaced by one that may lack some of their data.
+    """
     copies = tuple(
         msgspec.structs.replace(copy, is_reusable=False) if copy.name == name else copy
         for copy in draft.storage.set_aside

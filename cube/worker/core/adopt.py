@@ -142,10 +142,13 @@ def adopt(
 def _was_to_be_stopped(local: LocalTask, task: Task, step: StepContext) -> bool:
     """Return True if an earlier agent may have stopped this service, only to start it again.
 
-    Its clean exit would otherwise count as the end of its work.
+    Its clean exit would otherwise count as the end of its work. The state does not show whether a
+    database was stopped because its node was cut off, so that is assumed.
     """
     is_service = local.job_type in (JobType.SERVICE, JobType.SYSTEM) and not local.group.one_shot
-    return is_service and (task.restart_after >= local.attempt or is_on_hold(local, step))
+    return is_service and (
+        task.restart_after >= local.attempt or is_on_hold(local, step) or local.is_database
+    )
 
 
 def _note_reported_failure(

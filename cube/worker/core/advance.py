@@ -26,7 +26,7 @@ from cube.worker.core.endings import (
     withdraw,
 )
 from cube.worker.core.health import POST_START, CheckState
-from cube.worker.core.holds import HOLD, is_on_hold
+from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
 from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
 from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
@@ -81,7 +81,7 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
         fail_attempt(local, overdue, step, kill=False)
         return True
     if _must_stop_for_hold(local, step):
-        fail_attempt(local, HOLD, step, kill=False)
+        fail_attempt(local, hold_cause(local, step), step, kill=False)
         return True
     if _should_restart(local):
         restart(local, step)
@@ -137,7 +137,7 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
                 return True
         case Phase.WAITING | Phase.PREPARING | Phase.STARTING if is_on_hold(local, step):
             if local.view.reason != HOLD.reason:
-                local.set_status(reason=HOLD.reason, message=HOLD.message)
+                local.set_status(reason=HOLD.reason, message=hold_cause(local, step).message)
         case Phase.WAITING:
             local.prepared = None
             local.enter(Phase.PREPARING)

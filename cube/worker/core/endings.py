@@ -28,7 +28,7 @@ from cube.model.lifecycle import (
 )
 from cube.model.reasons import TaskReason, gave_up, is_planned, restarting
 from cube.model.units import format_duration, format_size, plural
-from cube.worker.core.holds import HOLD, is_on_hold
+from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
 from cube.worker.core.instructions import Drain
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
@@ -166,7 +166,7 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
         cause = msgspec.structs.replace(cause, exit_code=code_after_stop(local, cause.exit_code))
     if cause.reason == HOLD.reason or (cause.reason in NO_FAILURES and is_on_hold(local, step)):
         # Drop the exit code. With code 0, the scheduler would take the task's work for finished.
-        cause = HOLD
+        cause = hold_cause(local, step)
     if not local.is_wanted:
         local.end = TaskState.COMPLETED
         local.set_status(

@@ -3,7 +3,8 @@
 A hold ends the running attempt without counting it as a failure, and delays the next attempt. If
 the move succeeds, a single log entry both lifts the hold and stops the tasks, so they never start
 again. If the move fails, the hold is lifted and the tasks resume. See cube/volumes/DESIGN.md.
-A host that shuts down holds its tasks in the same way (cube.volumes.shutdown).
+A host that shuts down holds its tasks in the same way (cube.volumes.shutdown), and so does the
+home of a database that is cut off (cube.postgres.home_loop).
 """
 
 from __future__ import annotations
@@ -16,6 +17,13 @@ from cube.worker.core.local_task import Cause, LocalTask, Phase
 from cube.worker.core.step import StepContext
 
 HOLD = Cause(VOLUME_HELD, "stopped while its volumes are copied")
+CUT_OFF_HOLD = "cut off"  # the id of the only hold that is not in the cluster state
+_CUT_OFF = Cause(VOLUME_HELD, "stopped while its node reaches neither its standby nor a leader")
+
+
+def hold_cause(local: LocalTask, step: StepContext) -> Cause:
+    """Return the reason and the message to report for a task that is on hold."""
+    return _CUT_OFF if _mounts(local, step.holds.get(CUT_OFF_HOLD, ())) else HOLD
 
 
 def is_on_hold(local: LocalTask, step: StepContext) -> bool:

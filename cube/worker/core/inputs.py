@@ -26,6 +26,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     # whether it is to stop, but serves because no other task of its group does
     is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves
+    is_database: bool = False  # whether one of its volumes has `standby: postgres`
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):

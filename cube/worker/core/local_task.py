@@ -95,6 +95,7 @@ class LocalTask:
     is_last: bool = False  # see AssignedTask.is_last
     open_requests: int = 0  # see Drained.open_requests
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
+    is_database: bool = False  # see AssignedTask.is_database
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task

@@ -242,6 +242,7 @@ class Worker:
     def _on_new(self, item: i.AssignedTask) -> None:
         local = local_of(item)
         local.is_last, local.awaits_ports = item.is_last, item.awaits_ports
+        local.is_database = item.is_database
         self._tasks[local.id] = local
         self._touch(local.id)
         driver = self._drivers.get(local.driver)

@@ -267,15 +267,19 @@ def test_volume_stays_down_if_its_standby_lacks_the_image() -> None:
     assert (found.outcome, found.fix) == ("stays_down", "cube image push db, and run the job again")
 
 
-def test_fix_for_a_compose_job_uses_the_keys_of_compose_files() -> None:
+@pytest.mark.parametrize(
+    ("image", "options"),
+    [("mariadb:11", "standby: 1m, max_loss: 5m"), ("postgres:17", "standby: postgres")],
+)
+def test_fix_for_a_compose_job_uses_the_keys_of_compose_files(image: str, options: str) -> None:
     cluster = Cluster("a", "b", "c")
-    spec = job("web", {"db": group(mounts=volumes("data")), "app": group()})
+    spec = job("web", {"db": group(image=image, mounts=volumes("data")), "app": group()})
     cluster.do(c.SubmitJob(spec, JobId("web"), format="compose"))
     for name in spec.groups:
         cluster.assign("web", name, [0], "a")
     app, db = host(cluster).jobs[0].groups
     assert app.fix == "to stay up, set services.app.deploy.replicas to 2"
-    assert db.fix == "add x-cube: {standby: 1m, max_loss: 5m} to the volume in the compose file"
+    assert db.fix == f"add x-cube: {{{options}}} to the volume in the compose file"
 
 
 def test_groups_that_need_a_group_that_stays_down_say_so() -> None:

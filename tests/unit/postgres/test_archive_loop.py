@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 from msgspec.structs import replace
 
+from cube.api.attention import findings
+from cube.api.slots import SlotsOfJobs
+from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
+from cube.model.findings import FindingCode, Topic
 from cube.model.storage.operations import FailureCode, VolumeSettings
 from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core.archive import Archive, Base, Piece, Position
+from tests.fakes.cluster import FakeCluster
 from tests.support.virtual_time import VirtualClock
 from tests.support.volume_operations import complete, data_on
 from tests.unit.postgres.test_streams import Streaming
@@ -61,15 +66,16 @@ class Store:
 
 
 @contextlib.asynccontextmanager
-async def archiving() -> AsyncIterator[Store]:
-    cluster = Streaming()
+async def archiving(cluster: Streaming | None = None) -> AsyncIterator[Store]:
+    cluster = cluster or Streaming()
     settings = replace(cluster.state.settings, volumes=VolumeSettings(repository="/backups"))
-    states = AsyncMock(state=replace(cluster.state, settings=settings), changed=cluster.changed)
+    cluster.state = replace(cluster.state, settings=settings)
     store = Store(data_on(cluster, "a").lineage)
     loop = ArchiveLoop(
         node_id=cluster.node("a"),
-        states=states,
+        states=cluster,
         clock=store.clock,
+        propose=FakeCluster(cluster, "a").propose,
         store=lambda _: contextlib.nullcontext(store),
         start_backup=store.back_up,
     )
@@ -88,6 +94,28 @@ async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
             store.segment, store.is_down = store.segment + dropped, False
             await asyncio.sleep(120)
             assert len(store.bases) == bases
+
+
+@virtual
+async def test_failing_uploads_need_attention_until_one_succeeds() -> None:
+    cluster = Streaming()
+
+    def details() -> list[str]:
+        warnings = {Topic.VOLUME_BACKUPS: backup_warnings(cluster.state, cluster.now_ms)}
+        found = findings(cluster.state, cluster.now_ms, warnings, SlotsOfJobs(), Mock())
+        return [one.detail for one in found if one.code is FindingCode.BACKUP_FAILED]
+
+    async with archiving(cluster) as store:
+        await asyncio.sleep(30)
+        store.is_down = True
+        await asyncio.sleep(60)
+        assert details() == []
+        await asyncio.sleep(60)
+        [detail] = details()
+        assert "WAL is not being uploaded" in detail and "cannot be reached" in detail
+        store.is_down = False
+        await asyncio.sleep(60)
+        assert details() == []
 
 
 @virtual

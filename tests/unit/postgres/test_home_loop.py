@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Iterator
 from unittest.mock import AsyncMock
 
-from cube.model.errors import VolumeFailed
+import pytest
+
+from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -30,6 +34,7 @@ async def watch_for_a_while(cluster: Streaming, primary: AsyncMock) -> None:
         states=cluster,
         clock=VirtualClock(),
         propose=FakeCluster(cluster, "a").propose,
+        hold=lambda _: contextlib.nullcontext(),
         primary=lambda *_: primary,
         password=str,
     )
@@ -61,3 +66,41 @@ async def test_cancelled_failover_does_not_rule_out_those_after_the_homes_return
     await watch_for_a_while(cluster, primary)
     cluster.down("a")
     assert failover_outlook(cluster.state, cluster.volume_set(), cluster.now_ms).blocker is None
+
+
+@pytest.mark.parametrize("reaches_standby", [True, False])
+@virtual
+async def test_database_without_a_leader_is_stopped_only_if_it_has_lost_its_standby_too(
+    reaches_standby: bool,
+) -> None:
+    cluster, primary, held = Streaming(), AsyncMock(), []
+    flushed = 1 if reaches_standby else None
+    primary.inspect.return_value = server(data_directory="/data")
+    primary.replication.return_value = Replication(standby_name(cluster.standby.id), 1, flushed, 1)
+    propose = AsyncMock(side_effect=Unavailable("no leader"))
+
+    @contextlib.contextmanager
+    def hold(name: str) -> Iterator[None]:
+        held.append(name)
+        yield
+        held.remove(name)
+
+    loop = HomeLoop(
+        node_id=cluster.node("a"),
+        states=cluster,
+        clock=VirtualClock(),
+        propose=propose,
+        hold=hold,
+        primary=lambda *_: primary,
+        password=str,
+    )
+    running = asyncio.create_task(loop.run())
+    await asyncio.sleep(30)
+    assert held == []
+    await asyncio.sleep(600)
+    assert held == ([] if reaches_standby else ["data"])
+    primary.wait_for.assert_not_awaited()
+    propose.side_effect = FakeCluster(cluster, "a").propose
+    await asyncio.sleep(2)
+    assert held == []
+    running.cancel()

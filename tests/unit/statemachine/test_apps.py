@@ -91,7 +91,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     RecordDnsNames TakeOverRecords
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
     RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
-    LeaseAddress RecordStream ReleaseCommits StartStandbyTask
+    LeaseAddress RecordStream ReleaseCommits StartStandbyTask RecordArchive
     AcknowledgeFailover ReportVolumes AdoptVolume AnnounceShutdown ReportImage RecordLookups"""
 
 

@@ -24,7 +24,7 @@ COPIES = {"data": LaunchCopy("data.cube-first1", must_exist=True)}
 class Holding(Bench):
     """A worker with one batch task that mounts the volume "data" and has restarts disabled."""
 
-    job_type = JobType.BATCH
+    job_type, is_database = JobType.BATCH, False
 
     def __init__(self, task: Task, *found: Observation, held: str = "") -> None:
         self.held = held
@@ -34,7 +34,10 @@ class Holding(Bench):
     def want(self, *tasks: Task, complete: bool = True) -> list[Any]:
         self.index += 1
         wanted = tuple(
-            i.AssignedTask(one, self.group, self.job_type, copies=COPIES) for one in tasks
+            i.AssignedTask(
+                one, self.group, self.job_type, copies=COPIES, is_database=self.is_database
+            )
+            for one in tasks
         )
         holds: dict[str, tuple[str, ...]] = {"move": (self.held,)} if self.held else {}
         return self.step(
@@ -144,6 +147,15 @@ def test_service_that_a_dead_agent_had_stopped_is_not_taken_for_completed(
 ) -> None:
     task = msgspec.structs.replace(RUNNING, restart_after=restart_after)
     [report] = HoldingService(task, STOPPED, held=held).reported()
+    assert report.state in ("pending", "preparing") and report.attempt == 2
+
+
+class HoldingDatabase(HoldingService):
+    is_database = True
+
+
+def test_database_that_was_stopped_while_cut_off_is_started_by_the_next_agent() -> None:
+    [report] = HoldingDatabase(RUNNING, STOPPED).reported()
     assert report.state in ("pending", "preparing") and report.attempt == 2
 
 

@@ -1,4 +1,4 @@
-"""Set up the archiving of PostgreSQL's WAL, and restores to a point in time."""
+"""Store the WAL of a node's databases in the repository, and restore them to a point in time."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
-from cube.agent.databases import NodeDatabases
 from cube.model.cluster import ClusterState
-from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.images.references import pinned
-from cube.model.outcome import Done
 from cube.model.sessions import one_line
-from cube.model.standby_tasks import asks_for_stream, database_task, mount_point
+from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     BackupRecord,
@@ -25,18 +23,18 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.volume_sets import set_or_alone
-from cube.postgres.adapters.primary import PsqlPrimary
 from cube.postgres.adapters.wal import commit_marker, wal_position
 from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core import archive, recovery
 from cube.postgres.core.archive import Archive, Piece, Position
-from cube.postgres.core.servers import path_in_volume, refusal
+from cube.postgres.databases import NodeDatabases
+from cube.postgres.workers import is_accepted
 from cube.volumes import backup_runners
 from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.core.restic_listing import ListedSnapshot
-from cube.volumes.moves import pull_images
+from cube.volumes.moves import check_space, pull_images
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
@@ -58,11 +56,11 @@ class NodeArchives:
     repository: Callable[[], Restic]
 
     def __post_init__(self) -> None:
-        base = self.databases.base
         self.loop = ArchiveLoop(
-            node_id=base.node_id,
-            states=base.feed,
-            clock=base.time,
+            node_id=self.databases.node_id,
+            states=self.databases.states,
+            clock=self.databases.clock,
+            propose=self.databases.propose,
             store=self._store,
             start_backup=self._start_backup,
         )
@@ -74,7 +72,7 @@ class NodeArchives:
             yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""))
 
     async def _start_backup(self, name: str) -> bool:
-        node_id = self.databases.base.node_id
+        node_id = self.databases.node_id
         request = StartVolumeOperation(
             id=self.databases.new_id(),
             kind=OperationKind.BACKUP,
@@ -82,11 +80,7 @@ class NodeArchives:
             source=node_id,
             target=node_id,
         )
-        try:
-            proposed = await self.databases.propose(request, actor=f"node:{node_id}")
-        except (Unavailable, OutcomeUnknown):
-            return False
-        return isinstance(proposed.outcome, Done)
+        return await is_accepted(self.databases.propose, node_id, request)
 
     async def restore(self, operation: RunningOperation) -> BackupRecord:
         """Fill the operation's new copy with the database as it was at the requested time."""
@@ -101,7 +95,7 @@ class NodeArchives:
             )
         image, disk = await self._image(operation.state, request), databases.disk()
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
-        await backup_runners.check_space(disk, sum(one.end - one.start for one in replay.pieces))
+        await check_space(disk, sum(one.end - one.start for one in replay.pieces))
         data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
         locate = Tool(argv=("sh", "-c", recovery.LOCATE, _DATA), mounts=(data,))
         owner, _, directory = (await self._run(locate)).partition(" ")
@@ -145,30 +139,21 @@ class _Store:
 
     def __init__(self, archives: NodeArchives, name: str, cache: ToolMount) -> None:
         self._repository, self._name, self._cache = archives.repository, name, cache
-        self._base, self._shell = archives.databases.base, archives.databases.shell
-        self._volume = self._base.feed.state.storage.data_of(self._base.node_id, name).engine_name
+        self._databases = databases = archives.databases
+        self._volume = databases.states.state.storage.data_of(databases.node_id, name).engine_name
         self._path = ""  # of the data directory in the volume
 
     @property
     def _owner_tag(self) -> str:
-        return _owner_tag(self._base.feed.state, self._base.node_id, self._name)
+        return _owner_tag(self._databases.states.state, self._databases.node_id, self._name)
 
     async def position(self, unless: str) -> Position | None:
-        state = self._base.feed.state
-        if (task := database_task(state, self._base.node_id, self._name)) is None:
-            return None
-        mounted_at = mount_point(state, task, self._name)
-        primary = PsqlPrimary(self._shell(task), mounted_at)
-        try:
-            server = await primary.inspect() if await primary.open(is_exclusive=False) else None
-            if server is None or refusal(server, mounted_at):
+        async with self._databases.connect(self._name) as connection:
+            if connection is None:
                 return None
-            self._path = path_in_volume(server.directory, mounted_at) or ""
-            position = await wal_position(primary.psql)
-            is_idle = position.transactions == unless
-            return position if is_idle else await commit_marker(primary.psql)
-        finally:
-            await primary.close()
+            self._path, psql = connection.path, connection.primary.psql
+            position = await wal_position(psql)
+            return position if position.transactions == unless else await commit_marker(psql)
 
     async def read(self) -> Archive:
         await self._repository().ensure()

@@ -1,4 +1,4 @@
-"""Set up the standbys and backups that use PostgreSQL's own replication."""
+"""Connect a node's standby loops to its containers, and make backups without a freeze."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from cube.agent.base import Base
 from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
-from cube.model.ids import TaskIds
+from cube.model.ids import NodeId, TaskIds
 from cube.model.standby_tasks import database_task, mount_point
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.standbys import Standby
 from cube.model.storage.streams import Database
 from cube.model.task import Task
+from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
@@ -28,23 +30,37 @@ from cube.postgres.core import archive, scripts
 from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
 from cube.postgres.core.servers import path_in_volume, refusal
-from cube.postgres.home_loop import HomeLoop
+from cube.postgres.home_loop import Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
+from cube.trust.stored_values import StoredValues
 from cube.volumes.adapters.archives import unpack
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
-from cube.volumes.core.moves import app_of_volume, space_needed_bytes
+from cube.volumes.core.moves import app_of_volume
+from cube.volumes.moves import check_space
 
 TOOL_TIMEOUT_S = 600.0
+
+
+class Connection(NamedTuple):
+    """A running server. `path` is its data directory in the volume, and `owner` is `UID:GID`."""
+
+    primary: PsqlPrimary
+    owner: str
+    path: str
 
 
 @dataclass(kw_only=True)
 class NodeDatabases:
     """The PostgreSQL services of one node. All methods may raise VolumeFailed."""
 
-    base: Base
+    node_id: NodeId
+    states: States
+    clock: Clock
+    values: StoredValues
     driver: Driver
     propose: Propose
+    hold: Hold
     new_id: Callable[[], str]
     toolbox: Callable[[], Toolbox]
     disk: Callable[[], VolumeDisk]
@@ -52,19 +68,19 @@ class NodeDatabases:
     pull_image: Callable[[ClusterState, Task], Awaitable[None]]
 
     def __post_init__(self) -> None:
-        base = self.base
         self.home = HomeLoop(
-            node_id=base.node_id,
-            states=base.feed,
-            clock=base.clock,
+            node_id=self.node_id,
+            states=self.states,
+            clock=self.clock,
             propose=self.propose,
+            hold=self.hold,
             primary=self._primary,
             password=self._password,
         )
         self.target = TargetLoop(
-            node_id=base.node_id,
-            states=base.feed,
-            clock=base.clock,
+            node_id=self.node_id,
+            states=self.states,
+            clock=self.clock,
             propose=self.propose,
             new_task_id=lambda: TaskIds(self.new_id()).at(0),
             disk=self.disk,
@@ -74,18 +90,18 @@ class NodeDatabases:
             pull_image=self.pull_image,
         )
 
-    def shell(self, task: Task) -> TaskShell:
+    def _shell(self, task: Task) -> TaskShell:
         def hide(text: str) -> str:
-            return self.base.values.hide(task.id, text, self.base.clock.monotonic_ms())
+            return self.values.hide(task.id, text, self.clock.monotonic_ms())
 
         return TaskShell(self.driver, task, hide)
 
     def _primary(self, task: Task, mounted_at: str) -> PsqlPrimary:
-        return PsqlPrimary(self.shell(task), mounted_at)
+        return PsqlPrimary(self._shell(task), mounted_at)
 
     def _replica(self, standby: Standby, database: Database, task: Task) -> ShellReplica:
         return ShellReplica(
-            self.shell(task),
+            self._shell(task),
             database,
             name=standby_name(standby.id),
             host=f"{task.slot}.{task.group}",
@@ -94,11 +110,11 @@ class NodeDatabases:
 
     def _password(self, standby_id: str) -> str:
         """Derive a standby's password from the cluster key, so that it changes with that key."""
-        key = self.base.values.site_key()
+        key = self.values.site_key()
         return hashlib.blake2b(standby_id.encode(), key=key, person=b"cube-standby").hexdigest()
 
     async def _create(self, engine_name: str, name: str, owner: str) -> None:
-        await self.disk().create(engine_name, app_of_volume(self.base.feed.state, name))
+        await self.disk().create(engine_name, app_of_volume(self.states.state, name))
         await self._run_tool(scripts.GIVE, engine_name, owner)
 
     async def detach(self, engine_name: str) -> None:
@@ -120,38 +136,46 @@ class NodeDatabases:
 
         Yield None if no server is running, or if its base backup would not have all of the volume.
         """
-        state = self.base.feed.state
-        if (task := database_task(state, self.base.node_id, name)) is None:
+        if database_task(self.states.state, self.node_id, name) is None:
+            yield None
+            return
+        async with self.staging().empty(name) as volume:
+            async with contextlib.AsyncExitStack() as stack:
+                try:
+                    found = await stack.enter_async_context(self.connect(name))
+                except VolumeFailed:
+                    found = None  # the standby's status says why
+                copy = found and await self._fill(found, name, volume)
+            yield copy
+
+    @contextlib.asynccontextmanager
+    async def connect(self, name: str) -> AsyncIterator[Connection | None]:
+        """Yield a connection to the volume's server, or None if no suitable one is running."""
+        state = self.states.state
+        if (task := database_task(state, self.node_id, name)) is None:
             yield None
             return
         mounted_at = mount_point(state, task, name)
-        async with self.staging().empty(name) as volume:
-            primary = self._primary(task, mounted_at)
-            try:
-                copy = await self._fill(primary, mounted_at, name, volume)
-            finally:
-                await primary.close()
-            yield copy
-
-    async def _fill(
-        self, primary: PsqlPrimary, mounted_at: str, name: str, volume: str
-    ) -> StagedCopy | None:
+        primary = self._primary(task, mounted_at)
         try:
             server = await primary.inspect() if await primary.open(is_exclusive=False) else None
-        except VolumeFailed:
-            return None  # the standby's status says why
-        if server is None or refusal(server, mounted_at):
-            return None
-        needed_bytes = space_needed_bytes(await primary.size_bytes())
-        if (free_bytes := await self.disk().free_bytes()) < needed_bytes:
-            raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
-        at_ms = self.base.time.now_ms()
+            if server is None or refusal(server, mounted_at):
+                yield None
+            else:
+                path = path_in_volume(server.directory, mounted_at) or ""
+                yield Connection(primary, server.owner, path)
+        finally:
+            await primary.close()
+
+    async def _fill(self, connection: Connection, name: str, volume: str) -> StagedCopy:
+        primary = connection.primary
+        await check_space(self.disk(), await primary.size_bytes())
+        at_ms = self.clock.now_ms()
         before = await wal_position(primary.psql)
         async with contextlib.aclosing(primary.base_backup()) as chunks:
             await unpack(self.toolbox(), volume, chunks)
         tags = self._archive_tags(name, before, await wal_position(primary.psql))
-        path = path_in_volume(server.directory, mounted_at) or ""
-        await self._run_tool(scripts.ARRANGE, volume, path, server.owner)
+        await self._run_tool(scripts.ARRANGE, volume, connection.path, connection.owner)
         await self.detach(volume)
         usage = await self.disk().usage(volume)
         sizes = {name: usage.size_bytes if usage else 0}
@@ -159,8 +183,8 @@ class NodeDatabases:
 
     def _archive_tags(self, name: str, before: Position, after: Position) -> tuple[str, ...]:
         """Return the tags that let a restore replay archived WAL on top of a base backup."""
-        state = self.base.feed.state
-        data = state.storage.data_of(self.base.node_id, name)
+        state = self.states.state
+        data = state.storage.data_of(self.node_id, name)
         chain = before.chain(data.lineage)
         base = archive.Base(chain, before.timeline, before.flushed, before.at_ms, after.at_ms)
         return archive.owner_tag(name, data.series, app_of_volume(state, name)), base.tag
