@@ -113,9 +113,9 @@ def is_last_copy(state: ClusterState, node_id: NodeId, copy: StandbyCopy) -> boo
 
 
 def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
-    """Return the standby's last good copy, provided that it has every volume of the set."""
+    """Return the standby's last good copy, if it has every volume of the set and can be started."""
     standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
-    copy = None if standby is None else standby.copy
+    copy = None if standby is None or standby.does_not_start else standby.copy
     return copy if copy is not None and set(volume_set.names) <= set(copy.names) else None
 
 

@@ -73,6 +73,7 @@ SINCE: dict[str, int] = {
     "FailureCode.DATA_OUTSIDE": 5,
     "FailureCode.NOT_ARCHIVED": 5,
     "FailureCode.NOT_POSTGRES": 5,
+    "FailureCode.NOT_STARTING": 5,
     "FailureCode.OTHER_DATABASE": 5,
     "FailureCode.POSTGRES_TOO_OLD": 5,
     "FailureCode.RECOVERY": 5,

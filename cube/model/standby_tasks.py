@@ -12,7 +12,7 @@ from cube.model.one_offs import one_off_spec
 from cube.model.storage.operations import ADOPTED, SetAsideCopy, VolumeData
 from cube.model.storage.standbys import Standby
 from cube.model.storage.state import Storage
-from cube.model.storage.streams import LOG_PIPE, RUN_DIRECTORY
+from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.model.task import Task
 from cube.model.volume_contents import anonymous_volumes_of
 from cube.model.volume_sets import set_of, tasks_of_set
@@ -20,7 +20,11 @@ from cube.model.volume_sets import set_of, tasks_of_set
 RUN_DIRECTORY_BYTES = 1 << 20
 # The image's entrypoint never runs, because it would create a new database in an empty copy. The
 # target's agent starts the server instead, which then outlives that agent.
-_MAIN = f"mkfifo {LOG_PIPE} && exec cat 0<>{LOG_PIPE}"
+_MAIN = f"""mkfifo {LOG_PIPE} && while IFS= read -r line; do
+    printf '%s\\n' "$line"
+    case $line in *"the primary server"* | *"WAL stream"* | *walreceiver*) ;;
+    *FATAL:* | *PANIC:*) printf '%s\\n' "$line" >{LAST_ERROR} ;; esac
+done 0<>{LOG_PIPE}"""
 
 
 def standby_spec(spec: JobSpec, name: str, owner: str) -> JobSpec:

@@ -44,8 +44,12 @@ class StandbyTransfer(Protocol):
 class Promoter(Protocol):
     """The streaming standbys of this node, as moves and failovers need them.
 
-    Both methods raise only VolumeFailed.
+    All methods raise only VolumeFailed.
     """
+
+    async def prepare_swap(self, standby: Standby) -> None:
+        """Copy the latest changes to the primary's own files, such as its settings."""
+        ...
 
     async def would_lose_tables(self, standby: Standby) -> bool:
         """Return True if the database has unlogged tables, which a promotion empties."""

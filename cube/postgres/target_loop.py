@@ -127,12 +127,12 @@ class TargetLoop:
         condition = Following.EMPTY
         if standby.has_own_copy:
             condition = await replica.follow(asks_primary=has_primary)
+        if condition is Following.STOPPED and not (is_stuck and has_primary):
+            raise VolumeFailed(FailureCode.NOT_STARTING, await replica.last_error())
         if not has_primary:
             if condition is Following.EMPTY and standby.has_own_copy:
                 await self._give_up_copy(standby)
             return True
-        if condition is Following.STOPPED and not is_stuck:
-            raise VolumeFailed(FailureCode.REPLICATION, "the standby's server does not start")
         if condition is Following.IDLE and not is_stuck:
             return False
         if condition is not Following.STREAMING:
@@ -232,6 +232,9 @@ class TargetLoop:
     async def _record_failure(self, id_: str, failure: VolumeFailure | None) -> None:
         body = RecordStream(id=id_, step=StreamStep.WORKING, failure=failure)
         await is_accepted(self.propose, self.node_id, body)
+
+    async def prepare_swap(self, standby: Standby) -> None:
+        await (await self._started(standby)).follow(asks_primary=True)
 
     async def would_lose_tables(self, standby: Standby) -> bool:
         return await (await self._started(standby)).has_unlogged_tables()

@@ -116,12 +116,14 @@ def _rewindable(
     """Return an earlier home whose copy can be rewound, unless the standby is further along."""
     if not options_of_set(state, volume_set).is_postgres:
         return None
-    if standby is not None and standby.stream is not None:
-        is_reused = not standby.stream.copy_id.startswith(standby.id)
-        if (standby.has_own_copy or is_reused) and not is_gone(state, standby.target):
-            return None
     data = state.storage.data_of(volume_set.node_id, volume_set.names[0])
-    nodes = (state.nodes.get(node_id) for node_id in reusable_copies(state.storage, data))
+    copies = reusable_copies(state.storage, data)
+    if standby is not None and (stream := standby.stream) is not None:
+        is_reused = not stream.copy_id.startswith(standby.id)
+        will_reuse = stream.database is None and standby.target in copies
+        if (standby.has_own_copy or is_reused or will_reuse) and not is_gone(state, standby.target):
+            return None
+    nodes = map(state.nodes.get, copies)
     usable = (one for one in nodes if one and not move_obstacles(state, volume_set, one, now_ms))
     return next(usable, None)
 

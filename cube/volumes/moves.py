@@ -113,6 +113,7 @@ class MoveRunner:
         await pull_images(self._pull_image, operation.state, find_set(operation.state, request))
         while self._must_wait(operation):  # noqa: ASYNC110 - it depends on the time too
             await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+        await promoter().prepare_swap(here(operation.state) or standby)
         await operation.hold(is_swap=True)
         # A server that stops cleanly sends the standby even the commits that did not wait for it.
         await operation.wait_until(

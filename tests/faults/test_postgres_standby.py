@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections.abc import Iterator
 
@@ -16,6 +17,10 @@ from tests.faults.postgres import VOLUME, Bank, new_bank
 from tests.faults.postgres_faults import Strike
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
+
+_ADD_FILES = """cd "$PGDATA" && mkdir conf.d && echo key >'Server 1.key' &&
+echo temp_buffers=9MB >conf.d/10-tune.conf && echo lock_timeout=1h >conf.d/old.conf &&
+echo "include_dir 'conf.d'" >>postgresql.conf && chown -R postgres ."""
 
 
 @pytest.fixture(scope="module")
@@ -139,6 +144,27 @@ def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> No
         bank.wait_until_in_sync()
 
 
+def test_default_of_a_role_that_would_not_wait_ends_the_protection(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    bank.sql("alter role bank in database bank set synchronous_commit = local")
+    reason = "synchronous_commit=local for role bank in database bank"
+    bank.wait("it is reported", lambda: reason in " ".join(bank.team.cube("status").split()))
+    bank.sql("alter role bank in database bank reset all")
+
+
+def test_standby_that_cannot_start_says_why(bank: Bank) -> None:
+    _, target, _ = bank.wait_until_in_sync()
+    files = bank.team.cluster.network.engine_data(target.number)
+    [opts] = files.glob("volumes/bank_db*/_data/standby.opts")
+    opts.parent.chmod(0o777)
+    kill = 'kill -9 "$(head -n 1 "$PGDATA/postmaster.pid")"'
+    [task] = re.findall(r"(bank\.db\.standby\d+) .*running", bank.team.cube("ps", "bank"))
+    bank.team.cube("exec", task, "--", "sh", "-c", kill)
+    bank.wait("it is reported", lambda: "invalid permissions" in str(bank.volume()["standby"]))
+    opts.parent.chmod(0o700)
+    bank.wait_until_in_sync()
+
+
 def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.wait_until_in_sync()
     with bank.writing():
@@ -163,8 +189,10 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     bank = Bank(team, NEWEST, VOLUME_PATH)
     bank.deploy()
     home, target, _ = bank.wait_until_in_sync()
+    team.cube("exec", "bank.db.0", "--", "sh", "-c", _ADD_FILES)
+    bank.deploy(options="""-c max_connections=200 -c 'search_path="$$user",public'""")
+    team.cube("exec", "bank.db.0", "--", "sh", "-c", 'mv "$PGDATA"/conf.d/old.conf "$PGDATA"/old')
     bank.sql("alter system set work_mem = '7MB'")
-    bank.deploy(options="-c max_connections=200")
     with bank.writing():
         [copy] = cluster.network.engine_data(target.number).glob("volumes/bank_db*/_data/18/docker")
         settings = copy / "postgresql.auto.conf"
@@ -174,7 +202,10 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
         bank.wait_for_commit()
         bank.power_on(home)
         assert bank.wait_until_in_sync()[:2] == (target, home)
-    assert (fills(home)[-1], bank.sql("show work_mem")) == ("rewind", "7MB")
+    assert fills(home)[-1] == "rewind"
+    shown = bank.sql("show work_mem", "show temp_buffers", "show lock_timeout")
+    assert shown.split() == ["7MB", "9MB", "0"]
+    assert bank.sql("select pg_read_file('Server 1.key')") == "key"
     team.cube("volume", "backup", VOLUME)
     team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")

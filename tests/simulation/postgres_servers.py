@@ -191,6 +191,9 @@ class FakeReplica(_Exec):
         is_active = primary.flushed(name, self._world.now_s) is not None
         return Following.STREAMING if is_active else condition
 
+    async def last_error(self) -> str:
+        return "PANIC: the disk is broken"
+
     def _change(self, launch: Launch, **changes: Any) -> None:
         data = self._data(launch)
         assert data.database is not None

@@ -135,7 +135,11 @@ def volume_ls(settings: Settings) -> None:
         return
     table(_HEADER, rows, spare=("AGE", "USED BY", "BELONGS TO"))
     _print_advice(settings, volumes, [item for _, item in others])
-    if any(copy.expires_at is None for copy in set_aside):
+    if any(copy.lossless for copy in set_aside):
+        note(
+            "the old copy of a database that lost no commit is reused if its node becomes the standby"
+        )
+    if any(copy.expires_at is None and not copy.lossless for copy in set_aside):
         note("data that was set aside is kept until you run: cube volume rm NAME --node NODE")
 
 

@@ -117,7 +117,7 @@ _TEXTS = {
     ),
     FailureCode.UNSAFE_SETTING: (
         "a standby cannot keep every commit of a database with {detail}",
-        "use PostgreSQL's default, and let Cube add a line to pg_hba.conf",
+        "restore PostgreSQL's default for that setting; pg_hba.conf must also be writable",
     ),
     FailureCode.DATA_OUTSIDE: (
         "the standby would not get {detail}",
@@ -129,6 +129,10 @@ _TEXTS = {
         "go back to the earlier image or PGDATA; to discard that copy, turn standby off and on",
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
+    FailureCode.NOT_STARTING: (
+        "the standby's server on {node} does not start: {detail}",
+        "Cube keeps trying; cube ps names the standby's task, whose log may say more",
+    ),
     FailureCode.NOT_ARCHIVED: (
         "the archived WAL does not cover that time{detail}",
         "choose another time, or give --at the id of a backup from cube volume history {name}",

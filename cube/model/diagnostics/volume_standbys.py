@@ -296,7 +296,10 @@ def describe_rescue(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def describe_salvage(state: ClusterState, standby: Standby | None) -> str:
-    """Say what may be left of a standby whose good copy was deleted, or return ""."""
+    """Say what may be left of a standby whose copy was deleted or does not start, or return ""."""
+    if standby is not None and standby.failure is not None and standby.does_not_start:
+        target = state.name_of_node(standby.target)
+        return describe_round_failure(standby.failure, standby.names[0], target)[0]
     if standby is None or not standby.salvage_id:
         return ""
     names = [engine_name(name, standby.salvage_id) for name in standby.names]

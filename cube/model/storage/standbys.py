@@ -13,7 +13,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import NodeId
-from cube.model.storage.operations import VolumeFailure, engine_name
+from cube.model.storage.operations import FailureCode, VolumeFailure, engine_name
 from cube.model.storage.streams import Stream
 
 STANDBYS_MAX = 1_000
@@ -93,6 +93,12 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def in_sync(self) -> bool:
         return self.copy is not None and self.copy.in_sync
+
+    @property
+    def does_not_start(self) -> bool:
+        """Return True if a streaming standby's server keeps failing on its copy."""
+        is_failing = self.failure is not None and self.failure.code is FailureCode.NOT_STARTING
+        return is_failing and self.has_own_copy
 
     @property
     def spare_id(self) -> str:

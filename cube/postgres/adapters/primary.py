@@ -38,7 +38,7 @@ _DEFAULTS = """(values ('max_slot_wal_keep_size', '4GB'), ('wal_keep_size', '1GB
     ('wal_log_hints', 'on')) as ours (name, value)"""
 _PREPARE = f"""
 select 'create role {ROLE}' where to_regrole('{ROLE}') is null \\gexec
-grant pg_read_all_stats to {ROLE};
+grant pg_read_all_stats, pg_read_all_settings to {ROLE};
 grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
     pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to {ROLE};
 select format('alter system set %I = %L', name, value)
@@ -55,6 +55,13 @@ _INSPECT = f"""
 select json_build_object(
     'system_id', (select system_identifier::text from pg_control_system()),
     'is_standby', pg_is_in_recovery(),
+    'stray', (select coalesce(max(pg_tablespace_location(oid)), '') from pg_tablespace
+        where pg_tablespace_location(oid) like '/%'),
+    'unsafe_default', (select coalesce(max(setting || coalesce(' for role ' || rolname, '')
+            || coalesce(' in database ' || datname, '')), '')
+        from pg_db_role_setting left join pg_roles r on r.oid = setrole
+            left join pg_database d on d.oid = setdatabase, unnest(setconfig) setting
+        where setting ~* '^synchronous_commit=(?!(on|true|yes|1|remote_apply)$)'),
     'settings', json_object_agg(name, case name when 'synchronous_commit' then reset_val else setting end),
     'fixed', coalesce(json_agg(name) filter (where source = 'command line'), '[]'))
 from pg_settings where name = any ('{{{",".join(SETTINGS)}}}');
@@ -156,7 +163,7 @@ class PsqlPrimary:
             self._files = (await self._shell.run(scripts.LOOK, *where)).splitlines()
         owner, can_write, stray, *_ = *self._files, "", ""
         return msgspec.structs.replace(
-            server, owner=owner, can_write_hba=can_write == "yes", stray=stray
+            server, owner=owner, can_write_hba=can_write == "yes", stray=server.stray or stray
         )
 
     async def prepare(self, password: str) -> None:

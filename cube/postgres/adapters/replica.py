@@ -51,6 +51,9 @@ class ShellReplica:
     async def follow(self, *, asks_primary: bool) -> Following:
         return _condition(await self._run(scripts.FOLLOW, "yes" if asks_primary else ""))
 
+    async def last_error(self) -> str:
+        return self._shell.cause(await self._shell.run(scripts.EXPLAIN))
+
     async def reserve(self) -> Source:
         output = await self._run(scripts.RESERVE)
         try:

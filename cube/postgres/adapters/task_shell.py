@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -16,6 +17,7 @@ from cube.ports.session import Session
 OUTPUT_BYTES_MAX = 1 << 20
 ERROR_BYTES_MAX = 4 << 10
 TIMEOUT_S = 60.0
+_CAUSE = re.compile(r"^.*(?i:error:).*|(FATAL|PANIC):.*")
 
 OnError = Callable[[bytes], Awaitable[None]]  # gets each piece of a script's standard error
 Hide = Callable[[str], str]  # redacts a task's secrets and variables, because viewers see failures
@@ -43,10 +45,15 @@ class Script:
         """Return the error for a script that has failed."""
         if b"No space left on device" in self.errors:
             return VolumeFailed(FailureCode.NO_SPACE)
-        lines = self.errors.decode(errors="replace").splitlines()
-        told = [line for line in lines if "error:" in line.lower() or "FATAL:" in line]
-        text = told[0] if told else " ".join(lines[-2:]) or "a command has failed"
-        return VolumeFailed(code, one_line(" ".join(self._hide(text).split()), DETAIL_CHARS_MAX))
+        return VolumeFailed(code, _cause(self.errors.decode(errors="replace"), self._hide))
+
+
+def _cause(output: str, hide: Hide) -> str:
+    lines = output.splitlines()
+    # A server's log line begins with a time, which would make each failure look new.
+    told = [found[0] for line in lines if (found := _CAUSE.search(line))]
+    text = told[0] if told else " ".join(lines[-2:]) or "a command has failed"
+    return one_line(" ".join(hide(text).split()), DETAIL_CHARS_MAX)
 
 
 @contextlib.asynccontextmanager
@@ -68,6 +75,10 @@ class TaskShell:
         self._hide = hide
         self._driver = driver
         self._task = task
+
+    def cause(self, output: str) -> str:
+        """Return the line of a program's output that explains its failure, without any secrets."""
+        return _cause(output, self._hide)
 
     async def start(self, text: str, *arguments: str) -> Script:
         """Start a script, whose session the caller must close."""

@@ -64,6 +64,10 @@ class Replica(Protocol):
         """
         ...
 
+    async def last_error(self) -> str:
+        """Return the server's own reason for stopping."""
+        ...
+
     async def reserve(self) -> Source:
         """Stop the server, and make the primary keep its WAL from now on."""
         ...

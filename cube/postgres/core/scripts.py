@@ -5,12 +5,14 @@ They use only PostgreSQL's programs and those that both BusyBox and coreutils ha
 
 from __future__ import annotations
 
-from cube.model.storage.streams import LOG_PIPE, RUN_DIRECTORY
+from cube.model.storage.streams import LAST_ERROR, LOG_PIPE, RUN_DIRECTORY
 from cube.postgres.core.commits import PREFIX
 
 ROLE = "cube_standby"
 STARTING = 75  # the exit code while the server does not accept TCP connections yet
 UNLOGGED = "unlogged"
+# The limits for the user's own files in the data directory, which are copied when they change.
+FILES_MAX, FILE_BYTES_MAX, DEPTH_MAX = 200, 1 << 20, 4
 
 # In the database's container
 
@@ -78,6 +80,33 @@ _OPTIONS = (
     "-c wal_retrieve_retry_interval=500 -c wal_receiver_timeout=5s",
     "-c primary_slot_name=$name -c 'primary_conninfo=$login application_name=$name'",
 )
+_SERVER_FILES = (
+    "PG_VERSION|current_logfiles|tablespace_map.*|backup_label.*|backup_manifest",
+    "postmaster[.].*|standby[.]opts|promote|.*[.](signal|cube|tmp)",
+)
+# The user's own files in the primary's data directory, each as a hash, a path in hex and that path.
+# Settings come last, because they may name the others.
+_FILES = f"""
+with recursive found (path, depth, is_directory, size) as (
+    select '.', 0, true, 0::bigint
+    union all
+    select child, depth + 1, stat.isdir, stat.size
+    from found, pg_ls_dir(case when is_directory then path end, true, false) name,
+        concat(nullif(path || '/', './'), name) child, pg_stat_file(child, true) stat
+    where depth < {DEPTH_MAX} and child !~ '[[:cntrl:]]|^({"|".join(_SERVER_FILES)})$'
+        and not (stat.isdir and child ~ '^(base|global|pg_.*|lost[+]found)$')
+        and current_setting('log_directory') not in
+            (child, current_setting('data_directory') || '/' || child))
+select encode(sha256(data), 'hex'), encode(convert_to(path, 'SQL_ASCII'), 'hex'), path
+from (select path from found where not is_directory and size <= {FILE_BYTES_MAX}
+        order by path like '%.conf' desc, depth, path limit {FILES_MAX}) files,
+    pg_read_binary_file(path, 0, {FILE_BYTES_MAX}, true) data
+where data is not null order by path like '%.conf', length(path) desc"""
+# The settings on the primary's command line, quoted for the shell in which pg_ctl starts a server.
+_COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
+        replace(setting, q, q || chr(92) || q || q), q), ' ' order by name), 'SQL_ASCII')
+    from pg_settings, chr(39) q
+    where source = 'command line' or name in ('config_file', 'hba_file', 'ident_file'))"""
 _STANDBY = f"""
 set -eu
 umask 077
@@ -88,7 +117,7 @@ export PGDATA="$1" HOME=$run
 login="host=$2 port=$3 dbname=postgres user={ROLE} passfile=$run/password connect_timeout=3"
 login="$login options=-ctcp_user_timeout=10000"
 read -r password
-echo "*:*:*:*:$password" >$run/password.new && mv $run/password.new $run/password
+echo "*:*:*:*:$password" >$run/password.$$ && mv $run/password.$$ $run/password
 ask() {{ LC_ALL=C psql -XqAtw -F ' ' -v ON_ERROR_STOP=1 -d "$login" -c "$1"; }}
 # A pid file from another container says nothing about this one.
 runs() {{ [ -e $run/started ] && pg_ctl status >/dev/null; }}
@@ -97,22 +126,32 @@ start() {{
     rm -f "$PGDATA/postmaster.pid"
     : >$run/started
     options=$(cat "$PGDATA/standby.opts")
-    case $options in *' "'*) options=\\"${{options#* \\"}} ;; *) options= ;; esac
     pg_ctl start -s -w -t "$1" -l {LOG_PIPE} -o "$options {" ".join(_OPTIONS)}" </dev/null >&2 || runs
+}}
+# Print the hash of the file $1 in the data directory, if it exists.
+hash_of() {{ [ ! -f "$PGDATA/$1" ] || sha256sum <"$PGDATA/$1" | cut -c 1-64; }}
+# Replace the file $1 with the result of the query $2, and keep its mode.
+fetch() {{
+    data=$(ask "select encode($2, 'base64')")
+    path=$PGDATA/$1
+    mkdir -p "${{path%/*}}"
+    [ ! -f "$path" ] || cp -p "$path" "$path.cube"
+    echo "$data" | base64 -d >"$path.cube"
+    sync "$path.cube"
+    mv "$path.cube" "$path"
 }}
 # WAL does not carry these files, so the promoted server would otherwise lose later changes.
 copy_settings() {{
-    files=$(ask "select name, replace(encode(data, 'base64'), chr(10), '')
-        from pg_ls_dir('.', true, false) name, pg_read_binary_file(case
-            when name ~ '^[a-z_.]+[.]conf$' or name = 'postmaster.opts' then name end) data
-        where data is not null")
-    echo "$files" | while read -r file data; do
-        [ "$file" != postmaster.opts ] || file=standby.opts
-        [ ! -e "$PGDATA/$file" ] || [ "$(base64 <"$PGDATA/$file" | tr -d '\\n')" != "$data" ] || continue
-        echo "$data" | base64 -d >"$PGDATA/$file.cube"
-        sync "$PGDATA/$file.cube"
-        mv "$PGDATA/$file.cube" "$PGDATA/$file"
+    files=$(ask "{_FILES}")
+    printf '%s\\n' "$files" | while read -r hash code file; do
+        [ "$(hash_of "$file")" = "$hash" ] ||
+            fetch "$file" "pg_read_binary_file(convert_from(decode('$code', 'hex'), 'SQL_ASCII'))"
     done
+    for path in "$PGDATA"/*/*.conf; do  # include_dir would still read a file that was deleted
+        printf '%s\\n' "$files" | cut -d ' ' -f 3- | grep -qxF -- "${{path#"$PGDATA"/}}" || rm -f "$path"
+    done
+    [ "$(hash_of standby.opts)" = "$(ask "select encode(sha256({_COMMAND_LINE}), 'hex')")" ] ||
+        fetch standby.opts "{_COMMAND_LINE}"
 }}
 """
 # $5 is not empty if the primary is running.
@@ -120,6 +159,7 @@ FOLLOW = f"""{_STANDBY}
 [ -s "$PGDATA/global/pg_control" ] || {{ echo empty; exit; }}
 [ -e "$PGDATA/standby.signal" ] || {{ echo promoted; exit; }}
 condition=idle
+[ ! -e $run/started ] || runs || condition=stopped  # it may fail again as soon as it has started
 start 5 || condition=stopped
 [ -n "$5" ] || {{ echo $condition; exit; }}
 copy_settings
@@ -130,6 +170,7 @@ RESERVE = f"""{_STANDBY}
 ask "select system_identifier, timeline_id, (select sum(pg_database_size(oid)) from pg_database)
     from pg_control_system(), pg_control_checkpoint()"
 ! runs || pg_ctl stop -s -w -m fast
+rm -f $run/started {LAST_ERROR}
 ask "select pg_drop_replication_slot(slot_name) from pg_replication_slots
     where slot_name = '$name'" >/dev/null
 ask "select pg_create_physical_replication_slot('$name', true)" >/dev/null
@@ -138,6 +179,7 @@ ask "select min(substr(name, 9)) from pg_ls_dir('pg_wal', true, false) name
 ask "select convert_from(pg_read_binary_file('pg_wal/' || upper(lpad(to_hex(timeline_id), 8, '0'))
     || '.history', 0, 1000000, true), 'UTF8') from pg_control_checkpoint()"
 """
+EXPLAIN = f"cat {LAST_ERROR} 2>/dev/null || echo 'its log gives no reason'"
 CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
 REWIND = f"""{_STANDBY}
 rm -f "$PGDATA/postmaster.pid"
@@ -163,6 +205,7 @@ for file in "$PGDATA"/base/*/*_init; do [ ! -e "$file" ] || {{ echo {UNLOGGED}; 
 """
 # $5 is the time limit in seconds. The server replays all of its WAL before it is promoted.
 PROMOTE = f"""{_STANDBY}{STOP_WAITING}
+trap '[ $? = 0 ] || runs || cat {LAST_ERROR} >&2 2>/dev/null' EXIT
 [ -s "$PGDATA/global/pg_control" ] || {{ echo empty; exit; }}
 if [ -e "$PGDATA/standby.signal" ]; then
     start "$5"

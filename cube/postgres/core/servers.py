@@ -30,7 +30,8 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about a running server.
 
     `settings` has the values of SETTINGS, and `fixed` names those that are set on the command line.
-    `stray` is a path with data that a base backup would leave out, or "".
+    `stray` is a path with data that a base backup would leave out, or "". `unsafe_default` names a
+    database or role whose sessions do not wait for a standby, or is "".
     """
 
     system_id: str
@@ -39,6 +40,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     is_standby: bool = False
     owner: str = ""
     stray: str = ""
+    unsafe_default: str = ""
     can_write_hba: bool = True
 
     @property
@@ -63,6 +65,8 @@ def refusal(server: Server, mounted_at: str) -> VolumeFailure | None:
         return VolumeFailure(FailureCode.DATA_OUTSIDE, server.stray)
     if server.is_standby:
         return VolumeFailure(FailureCode.UNSAFE_SETTING, "standby.signal")
+    if server.unsafe_default:
+        return VolumeFailure(FailureCode.UNSAFE_SETTING, server.unsafe_default)
     waits_for = settings["synchronous_standby_names"]
     is_unsafe = {
         "fsync": settings["fsync"] != "on",

@@ -95,7 +95,7 @@ def out_of_sync(copy: StandbyCopy, good_until_ms: int) -> StandbyCopy:
 
 
 def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Standby:
-    """Return the new standby with a stream, which starts from its node's old copy if it may."""
+    """Return the new standby with a stream."""
     name, stream = standby.names[0], Stream(copy_id=f"{standby.id}-a", since_ms=draft.now_ms)
     if earlier is not None and earlier.stream is not None and not earlier.in_sync:
         stream = msgspec.structs.replace(stream, since_ms=earlier.stream.since_ms)
@@ -104,12 +104,24 @@ def _streaming(draft: Draft, standby: Standby, earlier: Standby | None) -> Stand
     data = draft.storage.data_of(standby.source, name)
     lineage = data.lineage if data.is_replicated else standby.id
     put_data(draft, msgspec.structs.replace(data, is_replicated=True, lineage=lineage))
-    if (old := reusable_copies(draft.storage, data).get(standby.target)) is not None:
-        others = tuple(one for one in draft.storage.set_aside if one is not old)
-        draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
-        since_ms = min(stream.since_ms, old.at_ms)
-        stream = msgspec.structs.replace(stream, copy_id=old.copy_id, since_ms=since_ms)
+    if earlier is None and (old := reusable_copies(draft.storage, data).get(standby.target)):
+        stream = msgspec.structs.replace(stream, since_ms=old.at_ms)
+    if stream.database is not None:
+        stream = take_old_copy(draft, standby, stream)
     return msgspec.structs.replace(standby, stream=stream)
+
+
+def take_old_copy(draft: Draft, standby: Standby, stream: Stream) -> Stream:
+    """Return a new stream that starts from its node's old copy, if that may be overwritten.
+
+    Call this only once a server has run on the current copy, which could turn out not to start.
+    """
+    data = draft.storage.data_of(standby.source, standby.names[0])
+    if (old := reusable_copies(draft.storage, data).get(standby.target)) is None:
+        return stream
+    others = tuple(one for one in draft.storage.set_aside if one is not old)
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=others)
+    return msgspec.structs.replace(stream, copy_id=old.copy_id)
 
 
 def swap_roles(draft: Draft, request: StartVolumeOperation) -> None:

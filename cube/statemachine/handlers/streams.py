@@ -29,7 +29,7 @@ from cube.model.volume_sets import set_of
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import one_offs, removals
-from cube.statemachine.handlers.standbys import out_of_sync, replace_standby
+from cube.statemachine.handlers.standbys import out_of_sync, replace_standby, take_old_copy
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import put_data
 
@@ -142,6 +142,8 @@ def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -
     if known is not None and standby.copy is not None and known.system_id != found.system_id:
         # The copy may be all that is left of the earlier database, so it must not be seeded again.
         return replace(stream, refusal=VolumeFailure(FailureCode.OTHER_DATABASE))
+    if known is None:
+        stream = take_old_copy(draft, standby, stream)
     task = draft.task(stream.task_id)
     child = None if task is None else draft.job(task.job_id)
     job = None if child is None else draft.job(child.parent)

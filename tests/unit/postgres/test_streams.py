@@ -8,6 +8,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
+from cube.model.failovers import usable_copy
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected
@@ -114,6 +115,7 @@ class Streaming(StandbyCluster):
     def is_reused(self, home: str) -> bool:
         """Assign a standby to "a", and return True if it may overwrite the old home's copy."""
         assert self.assign_standby("a", home) == Done()
+        self.prepare("1")
         assert (self.stream.copy_id == "") != (OLD_HOME in self.set_aside())
         return self.stream.copy_id == ""
 
@@ -268,8 +270,31 @@ def test_old_home_is_reused_after_a_lossless_failover() -> None:
 def test_old_home_becomes_the_standby_in_a_swap() -> None:
     cluster = Streaming()
     cluster.swap()
+    cluster.prepare("1")
     assert (cluster.standby.target, cluster.stream.copy_id) == (cluster.node("a"), "")
     assert not any(one.startswith("data on") for one in cluster.discarded())
+
+
+def fail_over_and_reassign(cluster: Streaming) -> None:
+    cluster.lose_home()
+    assert cluster.assign_standby("a", "b") == Done()
+
+
+@pytest.mark.parametrize("switch", [fail_over_and_reassign, Streaming.swap])
+def test_old_home_stays_set_aside_until_the_new_server_has_run(switch: Action) -> None:
+    cluster = Streaming()
+    switch(cluster)
+    assert OLD_HOME in cluster.set_aside()
+    cluster.prepare("1")
+    assert OLD_HOME not in cluster.set_aside() | cluster.discarded()
+
+
+def test_copy_whose_server_does_not_start_is_not_offered() -> None:
+    cluster = Streaming()
+    crash = VolumeFailure(FailureCode.NOT_STARTING, "FATAL: no such directory")
+    for failure, is_offered in (crash, False), (None, True):
+        cluster.do(RecordStream(id=cluster.standby.id, step=StreamStep.WORKING, failure=failure))
+        assert (usable_copy(cluster.state, cluster.volume_set()) is not None) == is_offered
 
 
 def test_old_home_is_kept_after_a_failover_that_gave_up_commits() -> None:
@@ -329,6 +354,7 @@ def lose_the_data_and_reassign(cluster: Streaming) -> None:
 def test_untouched_old_home_is_set_aside_again_if_its_successor_is_lost(lose: Action) -> None:
     cluster = Streaming()
     cluster.swap()
+    cluster.prepare("1")
     lose(cluster)
     assert OLD_HOME in cluster.set_aside() - cluster.discarded()
 

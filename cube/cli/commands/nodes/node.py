@@ -142,6 +142,12 @@ def node_cordon(settings: Settings, name: str) -> None:
     """
     changed = settings.client.set_eligible(name, False)
     print_json_result(settings, changed)
+    for volume in settings.client.volumes():
+        if volume.standby is not None and volume.standby.node == changed.name:
+            note(
+                f"warning: volume {volume.name} cannot fail over to {changed.name} any more, "
+                "so it needs a new standby on another host"
+            )
     note(f"cordoned {changed.name}. next: cube node uncordon {changed.name}")
 
 
