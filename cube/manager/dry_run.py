@@ -132,7 +132,8 @@ def _unplaced_slots(explanations: Iterable[Explanation], slots: Slots) -> set[tu
 def _slots(state: ClusterState, job_id: JobId) -> Slots:
     found: Slots = {}
     for task in state.tasks_of_job(job_id):
-        found.setdefault((task.group, task.slot), []).append(task)
+        if not task.is_standby:  # it would be shown as the database itself
+            found.setdefault((task.group, task.slot), []).append(task)
     return found
 
 

@@ -77,13 +77,13 @@ class HomeLoop:
         }
 
     async def _keep_watching(self, name: str) -> None:
-        began_ms, failures = self.clock.monotonic_ms(), 0
+        began_ms, failures, is_released = self.clock.monotonic_ms(), 0, False
         while task := database_task(self.states.state, self.node_id, name):
             mounted_at = mount_point(self.states.state, task, name)
             watch = _Watch(self, name, task, self.primary(task, mounted_at), mounted_at)
             try:
                 if await watch.primary.open():
-                    failures = 0
+                    failures, is_released = 0, False
                     await watch.run()
                 elif self.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
                     raise VolumeFailed(FailureCode.NOT_POSTGRES, "no server listens on TCP")
@@ -93,6 +93,8 @@ class HomeLoop:
                     _log.info("database_not_watched volume=%s cause=%r", name, str(error))
                 if failures >= FAILURES_MAX or watch.is_preparing:
                     await watch.report_refusal(error.failure)
+                if failures >= FAILURES_MAX and error.failure.code is FailureCode.NOT_POSTGRES:
+                    is_released = is_released or await watch.release_without_login()
             finally:
                 await watch.primary.close()
             is_lasting = failures > FAILURES_MAX and not watch.standby_in_sync
@@ -217,6 +219,17 @@ class _Watch:
             await self._propose(
                 RecordStream(id=standby.id, step=StreamStep.REFUSED, failure=failure)
             )
+
+    async def release_without_login(self) -> bool:
+        """Let commits go on, because nobody would notice a dead standby. Return True on success."""
+        if not await self._release(has_waited=self.standby_in_sync):
+            return False
+        try:
+            await self.primary.stop_waiting()
+        except VolumeFailed as error:
+            _log.info("commits_not_released volume=%s cause=%r", self._name, str(error))
+            return False
+        return True
 
     async def _tidy(self, seen: Replication, name: str) -> None:
         """Remove what earlier standbys have left in the server, and record the replay lag."""

@@ -89,6 +89,7 @@ def test_move_copies_a_database_whose_unlogged_table_a_swap_would_empty(bank: Ba
 
 def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
+    assert "bank.db.0" not in bank.team.cube("plan", "lose", target.name)
     with bank.writing():
         began = time.monotonic()
         bank.pull_plug(target)
@@ -127,6 +128,7 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
     with connect(bank.team.cluster.network.engine(home.number)) as engine:
         assert list(engine.events(began, int(time.time()) + 1, {"event": "pause"})) == []
     bank.acknowledged = before
+    assert "in the future" in bank.team.cube("volume", "restore", VOLUME, "--at=2999-01-01", code=5)
     bank.sql("drop table ledger")
     bank.team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")
@@ -150,6 +152,15 @@ def test_default_of_a_role_that_would_not_wait_ends_the_protection(bank: Bank) -
     reason = "synchronous_commit=local for role bank in database bank"
     bank.wait("it is reported", lambda: reason in " ".join(bank.team.cube("status").split()))
     bank.sql("alter role bank in database bank reset all")
+
+
+def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    agent = "select pg_terminate_backend(pid) from pg_stat_activity where datname = 'postgres'"
+    bank.sql("alter database postgres allow_connections false", agent)
+    bank.wait("commits go on alone", lambda: bank.sql("show synchronous_standby_names") == "")
+    assert not bank.volume()["standby"]["in_sync"]
+    bank.sql("alter database postgres allow_connections true")
 
 
 def test_standby_that_cannot_start_says_why(bank: Bank) -> None:

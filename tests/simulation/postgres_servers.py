@@ -128,6 +128,9 @@ class FakePrimary(_Exec):
         delay_s = rng.uniform(0, 15 if name and rng.random() < 0.3 else 0.3)
         process.reads_at_s = self._world.now_s + delay_s
 
+    async def stop_waiting(self) -> None:
+        await self.wait_for("")
+
     async def checkpoint(self) -> None:
         process = await self._server()
         await asyncio.sleep(max(0.0, process.reads_at_s - self._world.now_s))

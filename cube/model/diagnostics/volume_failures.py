@@ -109,7 +109,8 @@ _TEXTS = {
     ),
     FailureCode.NOT_POSTGRES: (
         "Cube cannot use PostgreSQL in the volume's container: {detail}",
-        "use an image that is based on the official one, or set standby to an interval",
+        "use an image like the official one, with a superuser's current login in POSTGRES_USER and "
+        "POSTGRES_PASSWORD, or set standby to an interval",
     ),
     FailureCode.POSTGRES_TOO_OLD: (
         "PostgreSQL {detail} is older than version 13",

@@ -183,6 +183,9 @@ class PsqlPrimary:
         )
         await self.psql.run(f"alter system {change}; select pg_reload_conf();")
 
+    async def stop_waiting(self) -> None:
+        await self._shell.run(scripts.RELEASE)
+
     async def checkpoint(self) -> None:
         if (psql := await Psql.open(self._shell)) is None:
             raise VolumeFailed(FailureCode.REPLICATION, "the server has restarted")

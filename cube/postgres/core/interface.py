@@ -30,6 +30,10 @@ class Primary(Protocol):
         """Make commits wait for the standby of this name, or for none if it is empty."""
         ...
 
+    async def stop_waiting(self) -> None:
+        """Let commits go on without Cube's standby. Unlike wait_for(), this needs no login."""
+        ...
+
     async def checkpoint(self) -> None:
         """Return once the checkpointer has read every earlier change of the settings."""
         ...

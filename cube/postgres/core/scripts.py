@@ -14,6 +14,17 @@ UNLOGGED = "unlogged"
 # The limits for the user's own files in the data directory, which are copied when they change.
 FILES_MAX, FILE_BYTES_MAX, DEPTH_MAX = 200, 1 << 20, 4
 
+# A copy's owner must not change, because a helper container may run this as root.
+STOP_WAITING = f"""
+stop_waiting() {{
+    [ -f "$1" ] || return 0
+    cp -p "$1" "$1.cube" || return
+    while IFS= read -r line || [ -n "$line" ]; do
+        case $line in "synchronous_standby_names = '{PREFIX}"*) ;; *) printf '%s\\n' "$line" ;; esac
+    done <"$1" >"$1.cube" && sync "$1.cube" && mv "$1.cube" "$1" && sync "${{1%/*}}"
+}}
+"""
+
 # In the database's container
 
 # The image's entrypoint runs a temporary server without TCP, which must be left alone.
@@ -31,6 +42,11 @@ export PGDATABASE=postgres PGCLIENTENCODING=UTF8 LC_ALL=C
 """
 PSQL = f'{_LOGIN}PGAPPNAME="$1" exec psql -XqAtw -v ON_ERROR_STOP=1'
 BASE_BACKUP = f"{_LOGIN}exec pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest"
+RELEASE = f"""{STOP_WAITING}
+file=$PGDATA/postgresql.auto.conf
+grep -qs {PREFIX} "$file" || exit 0
+stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
+"""
 
 _HAS_RULES = f'case $(cat "$hba") in *"host replication {ROLE} "*) ;; *) false ;; esac'
 # Print the owner of the data directory $1, whether the file $3 can admit a standby, and any file in
@@ -61,16 +77,6 @@ hba=$1
 # In the standby's container. The arguments are the data directory, the primary's host and port, and
 # the standby's name. The password is the first line of the input.
 
-# A copy's owner must not change, because a helper container may run this as root.
-STOP_WAITING = f"""
-stop_waiting() {{
-    [ -f "$1" ] || return 0
-    cp -p "$1" "$1.cube" || return
-    while IFS= read -r line || [ -n "$line" ]; do
-        case $line in "synchronous_standby_names = '{PREFIX}"*) ;; *) printf '%s\\n' "$line" ;; esac
-    done <"$1" >"$1.cube" && sync "$1.cube" && mv "$1.cube" "$1" && sync "${{1%/*}}"
-}}
-"""
 _OPTIONS = (
     "-c hot_standby=off",  # a hot standby stops replaying when max_connections is raised
     "-c fsync=on",

@@ -244,3 +244,11 @@ async def test_run_says_why_a_server_was_refused(capsys: pytest.CaptureFixture[s
     printed = capsys.readouterr().err
     assert "warning: the standby of volume data has a problem: unprotected since" in printed
     assert "the image has no psql" in printed
+
+
+async def test_cordoning_the_standbys_node_warns_that_it_is_replaced() -> None:
+    cluster = assigned()
+    sync(cluster)
+    async with served(cluster, "a") as api:
+        assert "needs a new standby" in (await cube(api, "node cordon b")).err
+        assert "standby" not in (await cube(api, "node cordon c")).err

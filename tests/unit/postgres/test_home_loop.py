@@ -53,6 +53,21 @@ async def test_commits_stop_waiting_for_a_dead_standby_although_the_preparation_
     primary.wait_for.assert_awaited_with("")
 
 
+@pytest.mark.parametrize("code", [FailureCode.NOT_POSTGRES, FailureCode.ENGINE])
+@virtual
+async def test_commits_stop_waiting_if_the_login_fails_but_not_if_the_engine_does(
+    code: FailureCode,
+) -> None:
+    cluster, primary = Streaming(), AsyncMock()
+    primary.open.side_effect = VolumeFailed(code)
+    await watch_for_a_while(cluster, primary)
+    is_released = code is FailureCode.NOT_POSTGRES
+    assert (cluster.standby.in_sync, primary.stop_waiting.await_count) == (
+        not is_released,
+        is_released,
+    )
+
+
 @virtual
 async def test_cancelled_failover_does_not_rule_out_those_after_the_homes_return() -> None:
     cluster, primary = Streaming(), AsyncMock()

@@ -22,7 +22,7 @@ from cube.api.lookup import find_node
 from cube.api.render import rfc3339
 from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
-from cube.model.cluster import ClusterState, Node
+from cube.model.cluster import TIME_OFF_MS, ClusterState, Node
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.volume_standbys import describe_copy, describe_rescue
@@ -39,7 +39,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.standbys import StandbyCopy
 from cube.model.storage.volumes import is_common_host_path
-from cube.model.units import format_size
+from cube.model.units import format_size, format_time
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import BackupView, MovePlan, ReplacePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
@@ -164,6 +164,11 @@ async def plan_restore(
         return _plan_opening(state, id_, aside, choice)
     data, volume_set = find_volume(state, choice.reference)
     _require_repository(state, volume_set, choice.reference)
+    is_exact = archives_wal(state, volume_set) and not choice.snapshot
+    until_ms = (choice.at_ms or 0) if is_exact else 0
+    if until_ms > (now_ms := call.api.now_ms()) + TIME_OFF_MS:
+        detail = f"{format_time(until_ms)} is in the future"
+        raise Problem("refused", detail, hint=f"give --at a time before {format_time(now_ms)}")
     source = state.nodes.get(data.node_id)
     target = _restore_target(state, volume_set, choice)
     try:
@@ -179,8 +184,6 @@ async def plan_restore(
     if not choice.snapshot and choice.at_ms is None:
         require_plain_default(state, snapshots, data, choice.reference)
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
-    is_exact = archives_wal(state, volume_set) and not choice.snapshot
-    until_ms = (choice.at_ms or 0) if is_exact else 0
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)
     if relocates and (missing := sorted(set(volume_set.named_volumes) - set(names))):
