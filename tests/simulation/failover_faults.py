@@ -100,13 +100,20 @@ class HostFaults(Faults):
         if step is None:
             await asyncio.sleep(self.rng.uniform(0, 45))
             return
+        if await self._reaches(volume, step):
+            self.cluster.counts[f"timed: {what} at {step}"] += 1
+
+    async def _reaches(self, volume: str, step: OperationStep) -> bool:
         reached = self._steps.setdefault((volume, step), asyncio.Event())
         await within(STEP_WAIT_S, reached.wait())
-        if reached.is_set():
-            self.cluster.counts[f"timed: {what} at {step}"] += 1
+        return reached.is_set()
 
     async def _second_failure(self, volume: str) -> None:
         await self._until_step(volume, "second failure")
+        await self._break_a_host_of(volume)
+
+    async def _break_a_host_of(self, volume: str) -> None:
+        """Inject any fault into the volume's home, its standby's host or the leader."""
         standbys = self.cluster.watch.state.storage.standbys
         names = [one.target.removeprefix("id-") for one in standbys if volume in one.names]
         names += filter(None, (self._leader(), self._oracle.homes[volume]))
@@ -154,6 +161,11 @@ class HostFaults(Faults):
     def partition_one_way(self, name: str) -> Iterator[None]:
         end = self.rng.randrange(2)
         return self._without({link for link in self._across({name}) if link[end] == name})
+
+    def partition_except_raft(self, name: str) -> Iterator[None]:
+        self.network.raft_only.add(name)
+        yield
+        self.network.raft_only.discard(name)
 
     def _across(self, side: set[str]) -> set[tuple[str, str]]:
         others = self.cluster.hosts.keys() - side

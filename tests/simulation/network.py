@@ -31,7 +31,8 @@ class Network:
 
     `cut` holds the (source, target) host pairs whose messages are dropped. `late` maps slow hosts
     to the maximum extra delay of their messages, in seconds. `stalled` does the same for their
-    proposals only, which arrive even if their sender has died meanwhile.
+    proposals only, which arrive even if their sender has died meanwhile. Hosts in `raft_only` can
+    use no port but Raft's.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -39,6 +40,7 @@ class Network:
         self.cut: set[tuple[str, str]] = set()
         self.late: dict[str, float] = {}
         self.stalled: dict[str, float] = {}
+        self.raft_only: set[str] = set()
         self.loss = 0.0  # probability that a datagram is dropped
         self.loops: dict[str, ProcessLoop] = {}  # event loops of running agents, by host
         self.sockets: dict[str, Datagrams] = {}
@@ -81,15 +83,21 @@ class Network:
 
         loop.call_later(self.delay_s(source, target), arrive)
 
+    def carry_other(self, source: str, target: str, act: Callable[[], None]) -> None:
+        """Carry a message that is not Raft's."""
+        if source == target or self.raft_only.isdisjoint((source, target)):
+            self.carry(source, target, act)
+
     def changed(self) -> None:
         """Recompute connectivity. Call this after a host starts, stops or pauses, or a link changes."""
         now_s = self.now_s()
         before = self._connected_since_s
+        impaired = self.late.keys() | self.raft_only
         self._connected_since_s = {
             (a, b): before.get((a, b), now_s)
             for a in self.loops
             for b in self.loops
-            if self.joins(a, b) and self.joins(b, a) and not {a, b} & self.late.keys()
+            if self.joins(a, b) and self.joins(b, a) and not {a, b} & impaired
         }
         self.raft.changed()
 
@@ -137,14 +145,14 @@ class Network:
                 else:
                     future.set_exception(failure)
 
-            self.carry(target, source, settle)
+            self.carry_other(target, source, settle)
 
         def begin() -> None:
             task = asyncio.get_running_loop().create_task(serve(), name="serve")
             self._serving.add(task)
             task.add_done_callback(self._serving.discard)
 
-        self.carry(source, target, begin)
+        self.carry_other(source, target, begin)
         try:
             async with asyncio.timeout(timeout_s):
                 return await future
@@ -211,7 +219,7 @@ class Datagrams:
             if peer is not None and peer._on_packet is not None:
                 peer._on_packet(self._address, data)
 
-        network.carry(self._host, host_of(address), arrive)
+        network.carry_other(self._host, host_of(address), arrive)
 
     async def exchange(self, address: str, request: bytes, timeout_ms: int) -> bytes:
         async def answer() -> bytes:

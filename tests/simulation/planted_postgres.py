@@ -1,11 +1,11 @@
 """Injected bugs that each break one of the rules in cube.postgres.core.commits.
 
-Accepting a release or a refill during a promotion is not among them, because that alone loses
-nothing: the promotion's last step checks again that the copy is in sync. It has a unit test.
+They are the nine broken variants of the model with which the rules were designed.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from typing import Any
 
@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from cube.model import failovers
 from cube.model.errors import VolumeFailed
 from cube.model.failovers import usable_copy
+from cube.model.storage.operations import OperationKind
+from cube.model.storage.state import Storage
 from cube.model.storage.streams import StreamStep
 from cube.postgres import home_loop
 from cube.postgres.core import commits
@@ -92,6 +94,44 @@ def no_round_numbers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(streams, "_after", accept_any)
 
 
+def accept_records_during_a_failover(patch: pytest.MonkeyPatch) -> None:
+    """Accept a release after the fence, and remove the two further defences that the model lacks.
+
+    Each of them alone prevents the loss. The failover's last step checks again that the copy is in
+    sync. And a home learns of its release from the log, where it first reads that its task is lost,
+    so it stops watching the database before it can clear the setting.
+    """
+    change, release = streams.change, home_loop._Watch._release
+    promotion_of, swap_failure = Storage.promotion_of, volume_operations._swap_failure
+
+    def change_at_any_time(draft: Any, body: Any) -> Any:
+        with patch.context() as briefly:
+            briefly.setattr(Storage, "promotion_of", swap_of)
+            return change(draft, body)
+
+    def swap_of(*args: Any) -> Any:
+        found = promotion_of(*args)
+        return found if found and found.request.kind is OperationKind.MOVE else None
+
+    def check_only_swaps(state: Any, operation: Any, body: Any) -> Any:
+        is_move = operation.request.kind is OperationKind.MOVE
+        return swap_failure(state, operation, body) if is_move else None
+
+    async def release_to_the_end(watch: Any, **options: bool) -> bool:
+        proposal = asyncio.create_task(release(watch, **options))
+        try:
+            return await asyncio.shield(proposal)
+        except asyncio.CancelledError:
+            if await proposal:
+                with contextlib.suppress(VolumeFailed):
+                    await watch.primary.wait_for("")
+            raise
+
+    patch.setattr(streams, "change", change_at_any_time)
+    patch.setattr(volume_operations, "_swap_failure", check_only_swaps)
+    patch.setattr(home_loop._Watch, "_release", release_to_the_end)
+
+
 def refill_on_a_read(patch: pytest.MonkeyPatch) -> None:
     """Overwrite a copy without a proposal if the state already says that it is not in sync."""
     give_up = TargetLoop._give_up_copy
@@ -121,6 +161,7 @@ PLANTED_IN_POSTGRES = (
     release_on_a_read,
     release_when_the_record_is_gone,
     no_round_numbers,
+    accept_records_during_a_failover,
     refill_on_a_read,
     promote_a_stale_copy,
 )

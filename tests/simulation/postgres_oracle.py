@@ -14,7 +14,7 @@ from collections.abc import Callable
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops
 from cube.model.cluster import ClusterState
-from cube.model.ids import TaskIds
+from cube.model.ids import TaskId, TaskIds
 from cube.model.launch import Launch
 from cube.model.storage.operations import engine_name
 from cube.model.storage.standbys import Standby
@@ -33,6 +33,7 @@ from tests.simulation.volumes import Data, DataDirectory, Disk, Volumes, mounted
 
 TICK_S = 0.25  # each primary commits once in this time
 FLUSH_CHANCE, SLOW_FLUSH_CHANCE = 0.6, 0.1  # that a standby catches up in a tick
+CUT_OFF_S = 30.0  # the guide lets a home stop a database that has lacked its standby for this long
 Wal = tuple[int, ...]
 
 
@@ -49,6 +50,7 @@ class Databases(Volumes):
         self.requested: set[str] = set()  # the ids of the failovers that a user asked for
         self.key = 0  # stands for the cluster key, from which the passwords are derived
         self.on_checkpoint: Callable[[Process], None] = lambda _: None
+        self.on_step: Callable[[str, str], None] = lambda _step, _volume: None
         self.processes: list[Process] = []
         self.new_record = itertools.count().__next__
         cluster.watch.on_storage = self._on_storage
@@ -163,8 +165,16 @@ class Databases(Volumes):
         for one in self.processes:
             if one.login is None:
                 self._commit(one)
+                self._allow_stop_if_cut_off(one)
         self._check_claims(self.cluster.watch.state)
         self.cluster.main.call_later(TICK_S, self._tick)
+
+    def _allow_stop_if_cut_off(self, primary: Process) -> None:
+        name = primary.files.waits_for
+        _, answered_s = primary.senders.get(name, (0, 0.0))
+        primary.alone_s = primary.alone_s + TICK_S if name and answered_s < self.now_s else 0.0
+        if primary.alone_s >= CUT_OFF_S:
+            self.cluster.watch.held.add(TaskId(primary.launch.task_id))
 
     def _stream(self, standby: Process, flush_chance: float) -> None:
         assert standby.login is not None

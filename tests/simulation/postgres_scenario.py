@@ -7,12 +7,15 @@ after a single failure, and that every database is writable and in sync again af
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import random
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from cube.asyncutil.timeouts import within
+from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.job import (
     DriverName,
     JobSpec,
@@ -22,9 +25,10 @@ from cube.model.job import (
     UpdatePolicy,
     VolumeOptions,
 )
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.operations import OperationKind, OperationStep, StartVolumeOperation
+from cube.postgres.core.commits import STALL_MS
 from tests.simulation.cluster import Cluster
-from tests.simulation.failover_faults import SILENCES, HostFaults
+from tests.simulation.failover_faults import SILENCES, STEP_WAIT_S, HostFaults
 from tests.simulation.failover_scenario import HOSTS_MAX, wait_for
 from tests.simulation.postgres_oracle import Databases
 from tests.simulation.postgres_servers import Process
@@ -37,6 +41,7 @@ DATABASES = 3
 # How long commits may wait after the loss of one host. Both allow for an election.
 HOME_LOST_S, STANDBY_LOST_S = 25.0, 12.0
 TRAP_CHANCE = 0.4  # that a fault is aimed at a standby that is about to join
+STEP_CHANCE = 0.15  # that any fault is aimed at another step of a standby
 
 
 class DatabaseOwner(Owner):
@@ -102,7 +107,7 @@ class DatabaseOwner(Owner):
 
 
 class DatabaseFaults(HostFaults):
-    """A fault injector that also aims at swaps, and at the moment in which a standby joins."""
+    """A fault injector that also aims at swaps, and at each step of a standby."""
 
     aimed_kinds = (OperationKind.FAILOVER, OperationKind.MOVE)
 
@@ -111,15 +116,92 @@ class DatabaseFaults(HostFaults):
         self._world = world
 
     async def run(self, pause_s: float) -> None:
-        joining: asyncio.Queue[Process] = asyncio.Queue()
-        loop = asyncio.get_running_loop()
-        self._world.on_checkpoint = lambda one: loop.call_soon(joining.put_nowait, one)  # type: ignore[assignment]
+        joining = self._joining()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(super().run(pause_s))
+            tasks.create_task(self._aim_at_steps(tasks))
             while True:
                 primary = await joining.get()
                 if self.rng.random() < TRAP_CHANCE:
                     tasks.create_task(self._trap(primary))
+
+    def _joining(self) -> asyncio.Queue[Process]:
+        """Return a queue that receives each primary that is about to claim that it is in sync."""
+        joining: asyncio.Queue[Process] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        self._world.on_checkpoint = lambda one: loop.call_soon(joining.put_nowait, one)  # type: ignore[assignment]
+        return joining
+
+    def _standby_steps(self) -> asyncio.Queue[tuple[str, str]]:
+        """Return a queue that receives each step that a standby begins, and its volume."""
+        steps: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        self._world.on_step = lambda *step: loop.call_soon(steps.put_nowait, step)  # type: ignore[assignment]
+        return steps
+
+    async def _aim_at_steps(self, tasks: asyncio.TaskGroup) -> None:
+        steps = self._standby_steps()
+        while True:
+            step, volume = await steps.get()
+            if self.rng.random() < STEP_CHANCE:
+                self.cluster.counts[f"timed: failure while {step}"] += 1
+                tasks.create_task(self._break_a_host_of(volume))
+
+    async def partial_return(self) -> None:
+        """Let a home reach the log during its slow failover, while it still counts as down."""
+        volume, home = self.rng.choice(sorted(self._world.homes.items()))
+        standby = self.cluster.watch.state.storage.standby_of(f"id-{home}", volume)
+        with self.inject(HostFaults.partition_of_host, home):
+            if standby is None or not await self._reaches(volume, OperationStep.HOLDING):
+                return
+        with (
+            self.inject(HostFaults.partition_except_raft, home),
+            self.inject(HostFaults.proposals_delayed, standby.target.removeprefix("id-")),
+        ):
+            await asyncio.sleep(self.rng.uniform(5, 20))
+
+    async def late_claim(self, *, loses_slot: bool = False) -> None:
+        """Let a claim to be in sync arrive after the home's next agent has given up the standby.
+
+        With `loses_slot`, it arrives during a refill instead. These are the worst cases of `_trap`,
+        which other faults seldom leave undisturbed.
+        """
+        standby = self.rng.choice(
+            [one for one in self.cluster.watch.state.storage.standbys if one.stream]
+        )
+        home, target = standby.source.removeprefix("id-"), standby.target.removeprefix("id-")
+        third = self.cluster.hosts[min(self.cluster.hosts.keys() - {home, target})]
+        if self._leader() in (home, target):
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                await self.cluster.ask(
+                    home, lambda agent: agent.view.transfer_leadership(third.node_id), 5.0
+                )
+
+        def partition_from_standby(faults: HostFaults, _name: str) -> Iterator[None]:
+            return faults._without({(home, target), (target, home)})
+
+        with self.inject(partition_from_standby, home):
+            await asyncio.sleep(2 * STALL_MS / 1000)
+        await within(STEP_WAIT_S, self._joining().get())
+        # An agent that lives on soon proposes a release, which would overtake a later claim.
+        delay_s = 5.0 if loses_slot else 30.0
+        with self.inject(HostFaults.proposals_delayed, home):
+            self.network.stalled[home] = delay_s
+            await asyncio.sleep(1.5)
+        if loses_slot:
+            for one in self._world.processes:
+                if one.host.name == home and one.volume in standby.names:
+                    self._lose_slot(one)
+            await within(STEP_WAIT_S, self._standby_steps().get())
+        else:
+            with self.inject(HostFaults.agent_killed, home):
+                await asyncio.sleep(0.1)
+        with self.inject(partition_from_standby, home):
+            await asyncio.sleep(delay_s)
+
+    def _lose_slot(self, primary: Process) -> None:
+        self.cluster.counts["fault: slot lost"] += 1
+        primary.change(slots=frozenset())
 
     async def _trap(self, primary: Process) -> None:
         """Delay the claim that a standby is in sync, and meanwhile make it untrue."""
@@ -132,8 +214,7 @@ class DatabaseFaults(HostFaults):
             with self.inject(HostFaults.agent_killed, home.name):
                 await asyncio.sleep(0.1)
         if self.rng.random() < 0.4 and primary.is_alive:
-            self.cluster.counts["fault: slot lost"] += 1
-            primary.change(slots=frozenset())
+            self._lose_slot(primary)
         else:
             with self.inject(HostFaults.partition_of_host, standby.target.removeprefix("id-")):
                 await asyncio.sleep(self.rng.uniform(1, 30))
@@ -155,6 +236,11 @@ async def run_postgres_scenario(
         await owner.turn_option_on()
         await _settle(cluster, world, owner)
         started_s = world.now_s
+        await faults.partial_return()
+        await _settle(cluster, world, owner)
+        for loses_slot in (False, True):
+            await faults.late_claim(loses_slot=loses_slot)
+            await _settle(cluster, world, owner)
         await _drill(cluster, world, faults, rng)
         await storm([owner], operator, faults, rng, pause_s=(4, 20))
         healed_s = world.now_s

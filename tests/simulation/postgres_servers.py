@@ -40,6 +40,7 @@ class Process:
     is_stopped: bool = False
     is_waiting: bool = False  # the checkpointer's view of `waits_for`
     reads_at_s: float = 0.0  # when the checkpointer next reads the setting
+    alone_s: float = 0.0  # how long it has been set to wait for a standby that does not answer
     # The position that each standby has confirmed, and when it last answered.
     senders: dict[str, tuple[int, float]] = dataclasses.field(default_factory=dict)
 
@@ -123,6 +124,7 @@ class FakePrimary(_Exec):
 
     async def wait_for(self, name: str) -> None:
         process, rng = await self._server(writes=True), self._host.rng
+        self._world.on_step("joining" if name else "leaving", process.volume)
         process.change(waits_for=name)
         # A checkpointer that is busy flushing reads the setting much later.
         delay_s = rng.uniform(0, 15 if name and rng.random() < 0.3 else 0.3)
@@ -222,6 +224,7 @@ class FakeReplica(_Exec):
 
     async def _fetch(self, data: Data, how: str) -> None:
         primary = self._primary(await self._write())
+        self._world.on_step(f"being {how}", primary.volume)
         files = dataclasses.replace(primary.files, slots=frozenset())
         self._primary(await self._write(10.0))
         data.lineage, data.database, data.is_whole = primary.data.lineage, files, True
@@ -252,6 +255,8 @@ class FakeReplica(_Exec):
         return False
 
     async def promote(self) -> None:
+        (volume,) = mounted(await self._run())
+        self._world.on_step("promoting", volume)
         launch = await self._write(2.0)
         if (files := self._data(launch).database) is None:
             raise VolumeFailed(FailureCode.REPLICATION, "the standby's copy is empty")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -24,6 +25,7 @@ SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about s
 BUSY_SEEDS = (3,)
 FAILOVER_SEEDS = (1, 11)
 POSTGRES_SEEDS = (1, 2)
+LEDGER_FAILURE = re.compile("of its commits|second writer|in sync, but lacks|only copy of commits")
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
@@ -35,6 +37,8 @@ FAILED_BEFORE = (
     "--failover --seed 14",
     # a small standby was reported as unusable, because a large one beside it had lost its room
     "--outages --seed 155",
+    # leaders handed over to each other for ever after all clocks were set back
+    "--postgres --seed 5",
 )
 
 
@@ -101,6 +105,14 @@ def test_simulator_reports_an_injected_bug() -> None:
     assert summary["failed_seeds"]
 
 
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_POSTGRES])
+def test_ledger_exposes_every_broken_rule_for_postgres(name: str) -> None:
+    code, _, report = simulate("--postgres", "--planted", name, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert LEDGER_FAILURE.search(report), report
+
+
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED])
@@ -123,15 +135,6 @@ def test_simulator_detects_every_bug_injected_into_moves(name: str) -> None:
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_FAILOVERS])
 def test_simulator_detects_every_bug_injected_into_failovers(name: str) -> None:
     code, summary, _ = simulate("--failover", "--planted", name, "--seeds", SEEDS_MAX)
-    assert code == FAILED
-    assert summary["failed_seeds"]
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_POSTGRES])
-def test_simulator_detects_every_broken_rule_for_postgres(name: str) -> None:
-    code, summary, _ = simulate("--postgres", "--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]
 

@@ -83,6 +83,10 @@ class Data:
     times_s: tuple[float, ...] = ()
     database: DataDirectory | None = None
 
+    @property
+    def size_bytes(self) -> int:
+        return (self.writes + (self.database is not None)) * WRITE_BYTES
+
 
 class Volumes:
     """The simulated volumes of all hosts, with checks that no writes are lost."""
@@ -260,7 +264,7 @@ class Disk:
 
     async def usage(self, name: str) -> VolumeUsage | None:
         data = (await self._engine()).get(name)
-        return None if data is None else VolumeUsage(data.writes * WRITE_BYTES, 1)
+        return None if data is None else VolumeUsage(data.size_bytes, 1)
 
     async def free_bytes(self) -> int:
         await self._engine()
@@ -309,7 +313,7 @@ class Transfer:
 
     async def measure(self) -> dict[str, VolumeUsage]:
         found = await self._ask(self._read)
-        return {name: VolumeUsage(data.writes * WRITE_BYTES, 1) for name, data in found.items()}
+        return {name: VolumeUsage(data.size_bytes, 1) for name, data in found.items()}
 
     async def copy_live(self, on_progress: OnProgress) -> int:
         found = await self._ask(self._read)
@@ -372,7 +376,7 @@ class Rounds:
             await self._ask_source()
         for volume in found:
             disk[engine_name(volume, copy_id)].is_whole = True
-        return RoundResult(size_bytes=sum(data.writes for data in found.values()) * WRITE_BYTES)
+        return RoundResult(size_bytes=sum(data.size_bytes for data in found.values()))
 
     async def close(self) -> None:
         self._disk.mounted -= self._mounted

@@ -61,7 +61,7 @@ class Watch:
         self._fail = fail
         self._done: set[TaskId] = set()  # tasks that exited on their own
         self._completed_slots: set[Slot] = set()  # completed slots of batch jobs
-        self._held: set[TaskId] = set()  # tasks that a move has asked their node to stop
+        self.held: set[TaskId] = set()  # tasks that their node may stop, as for a move
         self.on_operation: Callable[[VolumeOperation], None] = lambda _: None
         self.on_storage: Callable[[ClusterState, ClusterState], None] = lambda *_: None
         self.schedules = Schedules(fail)
@@ -113,7 +113,7 @@ class Watch:
             request = operation.request
             volume_set = set_of(after, request.source, request.names[0])
             if operation.step is OperationStep.HOLDING and volume_set is not None:
-                self._held.update(task.id for task in tasks_of_set(after, volume_set))
+                self.held.update(task.id for task in tasks_of_set(after, volume_set))
 
     def _check_term(self, entry: Entry, step: Step) -> None:
         """Check that a leader's decision takes effect only in that leader's term."""
@@ -250,7 +250,7 @@ class Watch:
     def _check_stopped(self, name: str, launch: Launch) -> None:
         """Check that a node stops only tasks that the cluster no longer wants."""
         task = self.state.tasks.get(TaskId(launch.task_id))
-        if task is None or not task.live or launch.lease is not None or task.id in self._held:
+        if task is None or not task.live or launch.lease is not None or task.id in self.held:
             return
         if task.restart_after < launch.attempt and task.attempt <= launch.attempt:
             self._fail(f"{name} has stopped {launch.task_name} ({task.id}), which is to run")
