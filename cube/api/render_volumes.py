@@ -17,6 +17,7 @@ from cube.model.diagnostics.volume_standbys import (
     was_lossless,
 )
 from cube.model.ids import NodeId
+from cube.model.standby_tasks import is_checked
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
@@ -140,6 +141,7 @@ def standby_view(
     stream, since, reason = watched.stream, None, ""
     if standby is not None and stream is not None and watched.is_unprotected:
         since, reason = whole_second(stream.since_ms), stream_cause(state, standby)[0]
+    checked = standby is not None and is_checked(state, standby)
     return StandbyView(
         status=watched.status.value,
         node="" if standby is None else state.name_of_node(standby.target),
@@ -153,7 +155,8 @@ def standby_view(
         keeps_quorum=keeps_quorum,
         in_sync=watched.in_sync,
         streaming=options.is_postgres,
-        checked=stream is not None and bool(stream.database or stream.refusal),
+        checked=checked,
+        refused=checked and stream is not None and stream.refusal is not None,
         unprotected_since=since,
         reason=reason,
         lag_bytes=0 if stream is None else stream.lag_bytes,

@@ -56,6 +56,17 @@ def database_task(state: ClusterState, node_id: NodeId, name: str) -> Task | Non
     return next(filter(_is_running, own or tasks), None)
 
 
+def is_checked(state: ClusterState, standby: Standby) -> bool:
+    """Return True if the home has accepted or refused the server that is running now, or ran last."""
+    stream = standby.stream
+    if stream is None or not (stream.database or stream.refusal):
+        return False
+    task = database_task(state, standby.source, standby.names[0])
+    return task is None or state.jobs[task.job_id].same_container(
+        task.group, stream.checked_version, task.version
+    )
+
+
 def asks_for_stream(job: Job | None, name: str) -> bool:
     """Return True if the job sets `standby = "postgres"` for the volume. Others may only mount it."""
     return job is not None and job.spec.volumes.get(name, VolumeOptions()).is_postgres

@@ -123,6 +123,10 @@ class _Watch:
         return self._loop.states.state.storage.standby(self._standby_id)
 
     @property
+    def _version(self) -> int:
+        return self._loop.states.state.tasks.get(self._task.id, self._task).version
+
+    @property
     def standby_in_sync(self) -> bool:
         return self._standby is not None and self._standby.in_sync
 
@@ -187,12 +191,12 @@ class _Watch:
             return
         server = await self.primary.inspect()
         self._refusal = refusal(server, self._mounted_at)
-        if len(standby.names) > 1:
+        if standby.copy and stream.database and stream.database.system_id != server.system_id:
+            self._refusal = VolumeFailure(FailureCode.OTHER_DATABASE)
+        elif len(standby.names) > 1:
             others = (name for name in standby.names if name != self._name)
             where = mount_point(self._loop.states.state, self._task, next(others))
             self._refusal = VolumeFailure(FailureCode.DATA_OUTSIDE, where)
-        elif standby.copy and stream.database and stream.database.system_id != server.system_id:
-            self._refusal = VolumeFailure(FailureCode.OTHER_DATABASE)
         if self._refusal is not None:
             await self.report_refusal(self._refusal)
             return
@@ -200,24 +204,24 @@ class _Watch:
             self.is_preparing = True
             await self.primary.prepare(password)
             self._password, self.is_preparing = password, False
-        task = self._loop.states.state.tasks.get(self._task.id, self._task)
         database = Database(
             system_id=server.system_id,
             directory=server.directory,
             owner=server.owner,
             port=int(server.settings["port"]),
-            version=task.version,
+            version=self._version,
         )
-        if (stream.database, stream.refusal) != (database, None):
+        if stream.refusal or (stream.database, stream.checked_version) != (database, self._version):
             await self._propose(
                 RecordStream(id=standby.id, step=StreamStep.PREPARED, database=database)
             )
 
     async def report_refusal(self, failure: VolumeFailure) -> None:
-        standby = self._standby
-        if standby is not None and standby.stream and standby.stream.refusal != failure:
+        stream, version = self._standby and self._standby.stream, self._version
+        if stream and (stream.refusal, stream.checked_version) != (failure, version):
+            step = StreamStep.REFUSED
             await self._propose(
-                RecordStream(id=standby.id, step=StreamStep.REFUSED, failure=failure)
+                RecordStream(id=self._standby_id, step=step, number=version, failure=failure)
             )
 
     async def release_without_login(self) -> bool:

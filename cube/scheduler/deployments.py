@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
 from cube.model.diagnostics.refusals import NODE_ERRORS
+from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
 from cube.model.reasons import StopReason, is_planned
+from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
@@ -32,6 +34,7 @@ NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progres
 # Maximum time by which one image pull may extend the progress deadline. The driver itself aborts
 # and reports a stalled pull.
 PULL_MS_MAX = 3_600_000
+DATABASE_POLL_MS = 1_000  # a home's verdict on its server does not wake the scheduler
 
 
 def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
@@ -48,7 +51,8 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
         group_pass.progress.unsettled == 0 for group_pass in passes
     )
     if is_settled and not any(job.is_gated(name) for name in job.spec.groups):
-        _set_verdict(draft, deployment, DeploymentStatus.SUCCESSFUL)
+        if _are_databases_accepted(draft, deployment, passes):
+            _set_verdict(draft, deployment, DeploymentStatus.SUCCESSFUL)
         return
     if deployment.status is not DeploymentStatus.RUNNING:
         for group_pass in passes:
@@ -66,6 +70,37 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
             _fail(draft, deployment, message, [job.spec.groups[pull.group]])
             return
     _watch_deadline(draft, deployment, passes)
+
+
+def _are_databases_accepted(
+    draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass]
+) -> bool:
+    """Return True if the homes have accepted the servers that have replaced protected databases.
+
+    Otherwise, wait or fail. A new major version can seem healthy, because it starts an empty database.
+    """
+    state = draft.state
+    for group_pass in (one for one in passes if one.phase.is_changed):
+        for standby in state.storage.standbys:
+            stream, name = standby.stream, standby.names[0]
+            if stream is None or stream.database is None or not asks_for_stream(draft.job, name):
+                continue
+            task = database_task(state, standby.source, name)
+            if task is None or task not in group_pass.tasks:
+                continue
+            limit_ms = group_pass.group.update.deadline_ms
+            if is_checked(state, standby):
+                if stream.refusal is None:
+                    continue
+                why = stream_cause(state, standby)[0]
+            elif draft.now_ms < max(task.started_at_ms, deployment.clock_at_ms) + limit_ms:
+                draft.wake(draft.now_ms + DATABASE_POLL_MS)
+                return False
+            else:
+                why = f"PostgreSQL did not accept connections within {format_duration(limit_ms)}"
+            _fail(draft, deployment, f"{task.name} was refused: {why}", [group_pass.group])
+            return False
+    return True
 
 
 def _set_verdict(

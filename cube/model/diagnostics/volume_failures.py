@@ -126,7 +126,8 @@ _TEXTS = {
         "interval",
     ),
     FailureCode.OTHER_DATABASE: (
-        "the server is running a new database, and the standby still has the earlier one",
+        "the server is running a new database, as a new major version would, and the standby "
+        "still has the earlier one",
         "go back to the earlier image or PGDATA; to discard that copy, turn standby off and on",
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),

@@ -40,6 +40,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     - `since_ms`: when the standby last came into sync or, if it is not, when protection ended.
     - `database`: None until the home has prepared the server for this standby or an earlier one.
     - `refusal`: why the home's server cannot have a standby. Standby.failure is the target's.
+    - `checked_version`: the version of the job whose server the home last accepted or refused.
     - `fills`: how often the target has begun to rewind or seed its copy.
     - `percent`: the progress of the seeding.
     - `lag_bytes`: the WAL that the standby has yet to replay, which delays a failover.
@@ -53,6 +54,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     fills: int = 0
     percent: int = 0
     lag_bytes: int = 0
+    checked_version: int = 0
 
 
 class StreamStep(enum.StrEnum):
@@ -60,7 +62,7 @@ class StreamStep(enum.StrEnum):
 
     # From the home
     PREPARED = "prepared"  # `database`
-    REFUSED = "refused"  # `failure`
+    REFUSED = "refused"  # `failure`, and `number` is Stream.checked_version
     IN_SYNC = "in_sync"  # `number` is Standby.round + 1, as read before the home began to join
     LAGGING = "lagging"  # `number` is Stream.lag_bytes
     # From the target

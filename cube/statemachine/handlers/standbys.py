@@ -403,12 +403,27 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
     )
     kept = {one.stream.task_id for one in standbys if one.stream}
     for one in storage.standbys:
+        if _has_found_no_postgres(draft, one) and not any(
+            other.stream and other.source == one.source and one.names[0] in other.names
+            for other in standbys
+        ):
+            data = draft.storage.data_of(one.source, one.names[0])
+            put_data(draft, msgspec.structs.replace(data, is_replicated=False, lineage=""))
         if (
             one.stream
             and one.stream.task_id not in kept
             and (task := draft.task(one.stream.task_id))
         ):
             removals.forget_run(draft, task.job_id)
+
+
+def _has_found_no_postgres(draft: Draft, standby: Standby) -> bool:
+    """Return True if the volume's first standby has never reached a server, so nothing needs undoing."""
+    stream = standby.stream
+    if stream is None or stream.database is not None or stream.refusal is None:
+        return False
+    is_first = draft.storage.data_of(standby.source, standby.names[0]).lineage == standby.id
+    return is_first and stream.refusal.code is FailureCode.NOT_POSTGRES
 
 
 def _announce(draft: Draft, standby: Standby, what: str, detail: str = "") -> None:

@@ -92,7 +92,8 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
         case StreamStep.PREPARED if body.database is not None:
             return replace(standby, stream=_prepared(draft, standby, stream, body.database))
         case StreamStep.REFUSED:
-            return replace(standby, stream=replace(stream, refusal=failure))
+            stream = replace(stream, refusal=failure, checked_version=body.number)
+            return replace(standby, stream=stream)
         case StreamStep.IN_SYNC if standby.copy and standby.has_own_copy and not stream.refusal:
             if body.number != standby.round + 1:
                 return None
@@ -138,7 +139,7 @@ def _after(draft: Draft, standby: Standby, stream: Stream, body: RecordStream) -
 
 def _prepared(draft: Draft, standby: Standby, stream: Stream, found: Database) -> Stream:
     """Record the home's server, and stop a task that was made for another container."""
-    known = stream.database
+    known, stream = stream.database, replace(stream, checked_version=found.version)
     if known is not None and standby.copy is not None and known.system_id != found.system_id:
         # The copy may be all that is left of the earlier database, so it must not be seeded again.
         return replace(stream, refusal=VolumeFailure(FailureCode.OTHER_DATABASE))

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.cluster import Job
 from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.ids import NodeId
-from cube.model.job import ANONYMOUS_VOLUMES_MAX
+from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.standby_tasks import asks_for_stream
 from cube.model.storage.anonymous import (
     ANONYMOUS_NAME,
     TARGET_CHARS_MAX,
@@ -30,7 +32,7 @@ from cube.model.storage.operations import (
     VolumeData,
     id_from_seed,
 )
-from cube.model.storage.volumes import RelocateVolume, Volume, retired_id
+from cube.model.storage.volumes import RelocateVolume, Volume, retired_id, volumes_of
 from cube.model.task import Task
 from cube.model.volume_claims import records_named, unassigned_copies
 from cube.model.volume_contents import after_seeing, may_keep_data, unrecorded_volumes
@@ -143,13 +145,17 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
     is_younger = any(other.fence < task.fence for other in others)
     if is_younger and task.live:
         return  # the task that it replaces may still write; the node reports again after its end
+    is_doubtful = _may_be_refused(draft, job, group, task)
+    if is_doubtful and task.live:
+        return
     record = _new_record(draft, task.node_id, job.name, task.group, slot, written)
     same_path = [one for one in kept if one.target == written.target]
     declared = (draft.volume(job.id, *one) for one in volumes.sticky(job, task.group, group, slot))
     is_elsewhere = any(one and one.node_id != task.node_id for one in (*kept, *declared))
     is_past = task.state is TaskState.LOST or task.released
     was_replaced = is_past and any(one.fence > task.fence for one in peers)
-    if same_path or is_elsewhere or is_younger or was_replaced or task.stop_reason in _LEFT_BEHIND:
+    is_left = was_replaced or is_doubtful or task.stop_reason in _LEFT_BEHIND
+    if same_path or is_elsewhere or is_younger or is_left:
         name = same_path[0].name if same_path else record.name
         _set_aside(draft, _adopted(draft, task.node_id, name, written.engine_name))
         if task.live:  # its later writes would be set aside too; its successor gets the slot's data
@@ -159,6 +165,21 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
         for other in others:  # it was started without this data
             set_desired(draft, other, Desired.STOP, StopReason.VOLUME_MOVED)
         draft.put_job(job, "volume_kept")
+
+
+def _may_be_refused(draft: Draft, job: Job, group: GroupSpec, task: Task) -> bool:
+    """Return True if the task's update of a protected database is being checked, or was rolled back.
+
+    PostgreSQL 18 starts a new database in an anonymous volume. If the slot kept that volume, the
+    earlier database could have no standby after the rollback.
+    """
+    names = (name for name in volumes_of(group) if asks_for_stream(job, name))
+    found = (draft.storage.standby_of(task.node_id, name) for name in names)
+    return any(one and one.stream and one.stream.database for one in found) and any(
+        one.rolls_back == task.version
+        or (one.version == task.version and one.is_open and one.may_go_back)
+        for one in job.deployments
+    )
 
 
 # The slot has carried on with other data, which what such a task wrote no longer matches.

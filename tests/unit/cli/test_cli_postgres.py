@@ -12,7 +12,8 @@ from cube.api.attention import ANNOUNCE_FAILOVER_MS, findings, shown
 from cube.api.handlers.storage import plans
 from cube.api.slots import SlotsOfJobs
 from cube.cli.commands.hosts import health
-from cube.cli.commands.jobs.databases import note_databases
+from cube.cli.commands.jobs.databases import check_databases
+from cube.cli.exits import CommandError
 from cube.client.client import Client
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
@@ -237,13 +238,13 @@ async def test_move_and_failover_to_a_standby_in_sync_announce_no_copying_and_no
         assert "abandoned" not in plan
 
 
-async def test_run_says_why_a_server_was_refused(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_run_fails_with_the_reason_if_the_server_is_refused() -> None:
     async with served(world := new_database()) as api:
-        record(world, StreamStep.REFUSED, failure=NO_PSQL)
-        await with_client(api, lambda client: note_databases(client, client.job("shop")))
-    printed = capsys.readouterr().err
-    assert "warning: the standby of volume data has a problem: unprotected since" in printed
-    assert "the image has no psql" in printed
+        record(world, StreamStep.REFUSED, number=1, failure=NO_PSQL)
+        with pytest.raises(CommandError) as raised:
+            await with_client(api, lambda client: check_databases(client, client.job("shop")))
+    assert raised.value.code == 1
+    assert "the image has no psql" in raised.value.why
 
 
 async def test_cordoning_the_standbys_node_warns_that_it_is_replaced() -> None:

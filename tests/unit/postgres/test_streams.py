@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.failovers import usable_copy
+
+
+from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.deployment import DeploymentStatus
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected
@@ -66,8 +71,8 @@ class Streaming(StandbyCluster):
         assert self.join() == Done()
         self.roll()
 
-    def prepare(self, system_id: str) -> None:
-        found = prepared(system_id)
+    def prepare(self, system_id: str, version: int = 1) -> None:
+        found = msgspec.structs.replace(prepared(system_id), version=version)
         self.do(RecordStream(id=self.standby.id, step=StreamStep.PREPARED, database=found))
 
     def start_task(self, id_: str, previous: str = "") -> Outcome:
@@ -373,3 +378,67 @@ def test_old_home_is_not_overwritten_while_it_is_restored_under_another_name() -
     )
     assert cluster.do(request) == Done()
     assert not cluster.is_reused("b")
+
+
+NO_PSQL = VolumeFailure(FailureCode.NOT_POSTGRES, "the image has no psql")
+
+
+def refuse(cluster: StandbyCluster, version: int) -> None:
+    step = StreamStep.REFUSED
+    cluster.do(RecordStream(id=cluster.standby.id, step=step, number=version, failure=NO_PSQL))
+
+
+def updated(cluster: Streaming) -> Streaming:
+    """Replace the database's image, and let the new task run for a minute."""
+    cluster.submit(database(options=POSTGRES, image="other"))
+    cluster.roll(60_000)
+    assert cluster.deployment("db").status is DeploymentStatus.RUNNING
+    return cluster
+
+
+def test_update_succeeds_once_its_server_is_accepted_despite_an_earlier_refusal() -> None:
+    cluster = Streaming()
+    refuse(cluster, 1)
+    updated(cluster).prepare("1", version=2)
+    cluster.roll(1_000)
+    assert cluster.deployment("db").status is DeploymentStatus.SUCCESSFUL
+
+
+@pytest.mark.parametrize(
+    ("verdict", "reason"),
+    [
+        (lambda cluster: refuse(cluster, 2), "the image has no psql"),
+        (lambda cluster: cluster.prepare("2", version=2), "is running a new database"),
+        (lambda cluster: cluster.roll(250_000), "did not accept connections within 5m"),
+    ],
+)
+def test_update_to_an_unsuitable_server_is_rolled_back(
+    verdict: Callable[[Streaming], object], reason: str
+) -> None:
+    cluster = updated(Streaming())
+    verdict(cluster)
+    cluster.roll(1_000)
+    job = cluster.state.job_named("db")
+    assert job is not None and job.spec.groups["g"].image == "db"
+    assert reason in job.deployments[1].message
+
+
+def test_anonymous_volume_of_a_refused_server_is_set_aside_and_the_standby_is_kept() -> None:
+    cluster = updated(Streaming())
+    written = WrittenVolume(cluster.live("db")[0].id, "/var/lib/postgresql", "a" * 64)
+    report = ReportVolumes(cluster.node("a"), written=(written,))
+    cluster.do(report)
+    cluster.prepare("2", version=2)
+    cluster.roll(1_000)
+    cluster.do(report)
+    assert cluster.volume_set().names == ("data",)
+    assert cluster.set_aside() == {f"{'a' * 64} on id-a"}
+
+
+@pytest.mark.parametrize("was_postgres", [False, True])
+def test_home_stops_probing_a_volume_that_never_had_postgres(was_postgres: bool) -> None:
+    cluster = Streaming() if was_postgres else StandbyCluster(database(options=POSTGRES), "")
+    cluster.assign_standby("c")
+    refuse(cluster, 1)
+    cluster.do(EndStandby(cluster.standby.id))
+    assert data_on(cluster, "a").is_replicated is was_postgres

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 
 from cube.cli.app_addresses import print_answers
-from cube.cli.commands.jobs.databases import note_databases
+from cube.cli.commands.jobs.databases import check_databases
 from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.plan_lose import note_risks
 from cube.cli.commands.jobs.run_directory import run_here
@@ -328,15 +328,18 @@ def follow(
     else:
         state = "running" if any(group.running for group in job.groups.values()) else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
+    is_submitted = verb == "submitted"
+    databases = check_databases(client, job) if is_submitted else []
     _print_result(settings, client, job.name, message)
-    _advise(client, job, is_submitted=verb == "submitted")
+    for line in databases:
+        note(line)
+    _advise(client, job, is_submitted=is_submitted)
 
 
 def _advise(client: Client, job: JobView, *, is_submitted: bool) -> None:
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
     if is_submitted:
-        note_databases(client, job)
         note_risks(client, job.name)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
 
