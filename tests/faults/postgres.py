@@ -32,7 +32,7 @@ services:
   db:
     image: {image}
     command: postgres {options}
-    environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: secret}}
+    environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: {password}}}
     ports: ["5432:5432"]
     volumes: ["db:{path}"]
     x-cube: {{update: {{min_healthy: 1s}}}}
@@ -40,6 +40,14 @@ volumes:
   db:
     x-cube: {{standby: {standby}}}
 """
+
+
+def finished_second(sql: Callable[[str], str]) -> str:
+    """Return the current second by the database's clock, once it has passed."""
+    second = sql("select to_char(now() at time zone 'UTC', 'YYYY-MM-DD HH24:MI:SS')")
+    is_over = f"select now() >= timestamptz '{second}Z' + interval '1s'"
+    wait_for("the second has passed", lambda: sql(is_over) == "t")
+    return f"{second} UTC"
 
 
 @dataclass
@@ -50,13 +58,17 @@ class Bank:
     image: str = POSTGRES
     path: str = "/var/lib/postgresql/data"
     timeout_s: float = 180
+    password: str = "secret"
     acknowledged: dict[int, float] = field(default_factory=dict)  # monotonic times, by number
     # When each server acknowledged its first commit, and when it was sent its last, by start time.
     _spans: dict[bytes, tuple[float, float]] = field(default_factory=dict)
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
-    def deploy(self, standby: str = "postgres", options: str = "", code: int = 0) -> str:
-        text = COMPOSE.format(image=self.image, path=self.path, standby=standby, options=options)
+    def deploy(
+        self, standby: str = "postgres", options: str = "", code: int = 0, image: str = ""
+    ) -> str:
+        own = {"image": image or self.image, "path": self.path, "password": self.password}
+        text = COMPOSE.format(standby=standby, options=options, **own)
         (self.team.checkout / "compose.yaml").write_text(text)
         return self.team.cube("run", "--yes", "compose.yaml", code=code)
 
@@ -67,7 +79,7 @@ class Bank:
         with network.outside():
             return subprocess.Popen(
                 ["psql", "-XqAt", "-v", "ON_ERROR_STOP=1", login, *arguments],
-                env=os.environ | {"PGPASSWORD": "secret"},
+                env=os.environ | {"PGPASSWORD": self.password},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.postgres import VOLUME, Bank, new_bank
+from tests.faults.postgres import VOLUME, Bank, finished_second, new_bank
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
 
@@ -21,14 +21,6 @@ services:
 volumes:
   db: {{name: bank_early}}
 """
-
-
-def finished_second(bank: Bank) -> str:
-    """Return the current second by the database's clock, once it has passed."""
-    second = bank.sql("select to_char(now() at time zone 'UTC', 'YYYY-MM-DD HH24:MI:SS')")
-    is_over = f"select now() >= timestamptz '{second}Z' + interval '1s'"
-    bank.wait("the second has passed", lambda: bank.sql(is_over) == "t")
-    return f"{second} UTC"
 
 
 def backups(bank: Bank) -> list[str]:
@@ -52,12 +44,12 @@ def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path)
         cube("cluster", "settings", f"volume_repository={repository}")
         first = wait_for_backup(bank)
         bank.sql("create table notes as select 'early' as note")
-        early = finished_second(bank)
+        early = finished_second(bank.sql)
         bank.sql("select pg_switch_wal()", "update notes set note = 'late'")
         with bank.writing():
             bank.pull_plug(home)
             bank.wait_for_commit()
-        before_drop = finished_second(bank)
+        before_drop = finished_second(bank.sql)
         bank.sql("drop table ledger")
 
         refusal = cube("volume", "restore", VOLUME, "--at", "2999-01-01", "--yes", code=1)

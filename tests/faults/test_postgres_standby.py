@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import random
 import re
 import time
 from collections.abc import Iterator
 
+import docker
 import pytest
 
-from tests.application.base_images import import_image
+from tests.application.base_images import POSTGRES, import_image
 from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.faults.cluster import Agent
 from tests.faults.databases import connect, servers_on
-from tests.faults.postgres import VOLUME, Bank, new_bank
+from tests.faults.networked import TASK_LABEL, add_built_image
+from tests.faults.postgres import VOLUME, Bank, finished_second, new_bank
 from tests.faults.postgres_faults import Strike
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(900)]
@@ -23,12 +27,22 @@ echo temp_buffers=9MB >conf.d/10-tune.conf && echo lock_timeout=1h >conf.d/old.c
 echo "include_dir 'conf.d'" >>postgresql.conf && chown -R postgres ."""
 
 
+OPTIONS = "-c max_connections=40"
+MINOR_UPDATE, NOT_POSTGRES = "base/postgres:15-update", "base/impostor:1"
+DOCKERFILES = {
+    MINOR_UPDATE: f"FROM {POSTGRES}\nENV PG_VERSION=update\n",
+    NOT_POSTGRES: 'FROM busybox\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep 9999"]\n',
+}
+
+
 @pytest.fixture(scope="module")
 def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bank]:
     with new_bank(tmp_path_factory.mktemp("bank")) as made:
-        made.deploy("off", "-c max_connections=40")
+        for agent in made.team.cluster.agents:
+            import_image(made.team.cluster.network.engine(agent.number), NEWEST, IMAGES)
+        made.deploy("off", OPTIONS)
         made.sql("create table ledger (n bigint primary key)")
-        made.deploy("postgres", "-c max_connections=40")
+        made.deploy("postgres", OPTIONS)
         yield made
 
 
@@ -38,9 +52,41 @@ def fills(agent: Agent) -> list[str]:
     return [line.partition(" by=")[2].split()[0] for line in lines if "standby_filled" in line]
 
 
-def test_no_commit_is_lost_when_the_homes_plug_is_pulled(bank: Bank) -> None:
-    home, target, _ = bank.wait_until_in_sync()
+def add_image(bank: Bank, name: str) -> str:
+    def build(client: docker.APIClient) -> None:
+        list(client.build(fileobj=io.BytesIO(DOCKERFILES[name].encode()), tag=name, rm=True))
+
+    for agent in bank.team.cluster.agents:
+        add_built_image(bank.team.cluster.network.engine(agent.number), name, build)
+    return name
+
+
+def wait_for_standby_with(bank: Bank, variable: str) -> tuple[Agent, Agent, Agent]:
+    """Wait until the standby's container has the variable, and its server confirms commits."""
+    target = bank.wait_until_in_sync()[1]
+
+    def has_variable() -> bool:
+        with connect(bank.team.cluster.network.engine(target.number)) as engine:
+            found = engine.containers(filters={"label": TASK_LABEL})
+            with contextlib.suppress(docker.errors.NotFound):
+                variables = [engine.inspect_container(one["Id"])["Config"]["Env"] for one in found]
+                return len(variables) == 1 and variable in variables[0]
+        return False
+
+    bank.wait(f"the standby has {variable}", has_variable)
+    query = "select sync_state from pg_stat_replication"
+    bank.wait("it confirms commits", lambda: bank.sql(query) == "sync")
+    return bank.wait_until_in_sync()
+
+
+def test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update(bank: Bank) -> None:
+    bank.image = add_image(bank, MINOR_UPDATE)
+    bank.wait_until_in_sync()
     with bank.writing():
+        bank.deploy(options=OPTIONS)
+        home, target, _ = wait_for_standby_with(bank, "PG_VERSION=update")
+        assert fills(target) == ["seed"]
+        bank.wait_for_commit()
         began = time.monotonic()
         bank.pull_plug(home)
         bank.wait_for_commit()
@@ -50,9 +96,14 @@ def test_no_commit_is_lost_when_the_homes_plug_is_pulled(bank: Bank) -> None:
     bank.power_on(home)
 
 
-def test_move_swaps_the_roles_without_a_copy(bank: Bank) -> None:
-    home, target, _ = bank.wait_until_in_sync()
+def test_move_swaps_the_roles_without_a_copy_after_a_change_of_password(bank: Bank) -> None:
+    bank.wait_until_in_sync()
     with bank.writing():
+        bank.sql("alter role bank password 'changed'")
+        bank.password = "changed"
+        bank.deploy(options=OPTIONS)
+        home, target, _ = wait_for_standby_with(bank, "POSTGRES_PASSWORD=changed")
+        bank.wait_for_commit()
         began = time.monotonic()
         bank.team.cube("volume", "move", VOLUME, target.name)
         bank.wait_for_commit()
@@ -176,10 +227,29 @@ def test_standby_that_cannot_start_says_why(bank: Bank) -> None:
     bank.wait_until_in_sync()
 
 
+@pytest.mark.parametrize(
+    ("image", "reason"), [(NEWEST, "a new major version"), (NOT_POSTGRES, "the image has no psql")]
+)
+def test_update_to_an_unsuitable_image_is_rolled_back(bank: Bank, image: str, reason: str) -> None:
+    if image in DOCKERFILES:
+        add_image(bank, image)
+    home, target, _ = bank.wait_until_in_sync()
+    filled = fills(target)
+    with bank.writing():
+        assert reason in bank.deploy(options=OPTIONS, image=image, code=1)
+        bank.wait_for_commit()
+        assert wait_for_standby_with(bank, f"POSTGRES_PASSWORD={bank.password}")[:2] == (
+            home,
+            target,
+        )
+    assert fills(target) == filled
+    bank.check_ledger()
+
+
 def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.wait_until_in_sync()
     with bank.writing():
-        bank.deploy("off", "-c max_connections=40")
+        bank.deploy("off", OPTIONS)
         leftovers = (
             "select current_setting('synchronous_standby_names'), to_regrole('cube_standby'), "
             "(select count(*) from pg_replication_slots)"
@@ -194,8 +264,8 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
 ) -> None:
     team, cluster = bank.team, bank.team.cluster
     team.cube("rm", "--purge", "--yes", "bank")
-    for agent in cluster.agents:
-        import_image(cluster.network.engine(agent.number), NEWEST, IMAGES)
+    assert "the image has no psql" in Bank(team, add_image(bank, NOT_POSTGRES)).deploy(code=1)
+    team.cube("rm", "--purge", "--yes", "bank")
     team.cube("node", "cordon", "n3")  # so that only the old home can become the next standby
     bank = Bank(team, NEWEST, VOLUME_PATH)
     bank.deploy()
@@ -218,6 +288,10 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     assert shown.split() == ["7MB", "9MB", "0"]
     assert bank.sql("select pg_read_file('Server 1.key')") == "key"
     team.cube("volume", "backup", VOLUME)
-    team.cube("volume", "restore", VOLUME, "--yes")
+    with bank.writing():  # only the WAL has these commits
+        pass
+    before_drop = finished_second(bank.sql)
+    bank.sql("drop table ledger")
+    team.cube("volume", "restore", VOLUME, "--at", before_drop, "--yes")
     bank.sql("insert into ledger values (0)")
     bank.check_ledger()

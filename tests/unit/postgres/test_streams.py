@@ -8,12 +8,9 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.failovers import usable_copy
-
-
 from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.deployment import DeploymentStatus
+from cube.model.failovers import usable_copy
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected
