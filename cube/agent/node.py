@@ -214,6 +214,7 @@ class Node:
             dead_voter_grace_ms=self._config.cluster.dead_voter_grace_ms,
             clock_off_ms=self._outside.time.offset_of,
             is_unfit=self._is_unfit,
+            is_alive=lambda id_: self._member_list.states().get(id_) is GossipStatus.ALIVE,
         )
 
     def _make_autoscale_loop(self) -> AutoscaleLoop:

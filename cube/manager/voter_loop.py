@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
 import msgspec
@@ -46,6 +46,7 @@ RETRY_S = 1.0
 # added voter needs this time to respond.
 SUCCESSOR_WAIT_MS = 2_000
 SUCCESSOR_POLL_INTERVAL_S = 0.05
+BROKEN_LINK_MS = 4_000  # gossip would have noticed by now if a silent node were dead
 
 T = TypeVar("T")
 
@@ -79,12 +80,14 @@ class VoterLoop:
         dead_voter_grace_ms: int,
         clock_off_ms: Callable[[NodeId], int] = lambda _: 0,
         is_unfit: Callable[[NodeId], bool] = lambda _: False,
+        is_alive: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
         """Initialise the loop.
 
         For `clock_off_ms`, see ClusterClock.offset_of. `is_unfit` returns True for a voter whose agent
-        cannot act as leader.
+        cannot act as leader, and `is_alive` for a node that gossip reaches, perhaps through others.
         """
+        self._is_alive = is_alive
         self._is_unfit = is_unfit
         self._clock_off_ms = clock_off_ms
         self._log = log
@@ -253,7 +256,10 @@ class VoterLoop:
                 is_unfit_to_lead=node.drain_deadline_ms is not None
                 or not node.eligible
                 or is_off(self._clock_off_ms(node.id))
-                or (address in voters and self._is_unfit(node.id)),
+                or (address in voters and self._is_unfit(node.id))
+                or (
+                    address == self._raft_address and self._blocks_commits(state, node.id, progress)
+                ),
             )
         for address, one in progress.items():
             if address in members:
@@ -270,6 +276,22 @@ class VoterLoop:
             voters_max=self._voters_max,
             dead_voter_grace_ms=self._grace_ms,
             has_tried_handover=self._handed_over_in == self._log.status().term,
+        )
+
+    def _blocks_commits(
+        self, state: ClusterState, leader: NodeId, progress: Mapping[str, Progress]
+    ) -> bool:
+        """Return True if a broken link separates the leader from a database whose standby it has.
+
+        The database cannot commit until a leader has released it from waiting for that standby.
+        """
+        sources = (
+            one.source for one in state.storage.standbys if one.in_sync and one.target == leader
+        )
+        return any(
+            heard.silent_ms >= BROKEN_LINK_MS and self._is_alive(home.id)
+            for home in filter(None, map(state.nodes.get, sources))
+            if (heard := progress.get(home.facts.member))
         )
 
     async def _apply_step(self, step: Step) -> bool:

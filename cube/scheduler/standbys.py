@@ -94,6 +94,8 @@ def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> N
         return old_home
     worse: set[NodeId] = set()
     if standby is not None and present and _is_good(state, volume_set, standby, present, now_ms):
+        if standby.stream is not None and standby.has_own_copy:
+            return present  # its database would be unprotected until another one had been filled
         # Peers may have arrived on the node since it was chosen.
         worse = _as_crowded(state, volume_set, present)
         if len(worse) == len(state.nodes):

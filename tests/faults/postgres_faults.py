@@ -128,6 +128,7 @@ def home_is_cut_off(strike: Strike) -> None:
 def link_breaks(strike: Strike) -> None:
     with strike.cut(strike.home, strike.target):
         strike.pause(2, 10)
+        strike.bank.wait_for_commit()
 
 
 def agent_freezes(strike: Strike) -> None:

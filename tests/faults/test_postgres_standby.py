@@ -156,6 +156,18 @@ def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(ba
     bank.check_ledger()
 
 
+def test_commits_go_on_when_the_link_to_a_standby_on_the_leader_breaks(bank: Bank) -> None:
+    home, target, third = bank.wait_until_in_sync()
+    if third.get("/v1/status")["leader"]["name"] != target.name:
+        bank.team.cube("raft", "transfer", target.name)
+    with bank.writing(), Strike(bank, random.Random(0), home, target).cut(home, target):
+        began = time.monotonic()
+        bank.wait_for_commit()
+        print(f"commits stalled for {bank.longest_gap_s(began):.1f} s")
+    bank.wait("all nodes are ready", lambda: bank.team.cluster.all_ready(3))
+    bank.check_ledger()
+
+
 def test_home_that_is_cut_off_stops_its_database(bank: Bank) -> None:
     home, target, _ = bank.wait_until_in_sync()
     hosts = bank.team.cluster.network
@@ -212,6 +224,19 @@ def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) ->
     bank.wait("commits go on alone", lambda: bank.sql("show synchronous_standby_names") == "")
     assert not bank.volume()["standby"]["in_sync"]
     bank.sql("alter database postgres allow_connections true")
+
+
+def test_new_password_of_the_standbys_role_ends_the_sessions_of_the_old_one(bank: Bank) -> None:
+    bank.wait_until_in_sync()
+    thief = "psql -U cube_standby postgres -c 'select pg_sleep(900)' >/dev/null 2>&1 &"
+    bank.team.cube("exec", "bank.db.0", "--", "sh", "-c", thief)
+    sleeping = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
+    bank.wait("the thief is connected", lambda: bank.sql(sleeping) == "1")
+    bank.sql(
+        "alter role cube_standby password 'before the rotation'",
+        "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'cube agent'",
+    )
+    bank.wait("the thief is gone", lambda: bank.sql(sleeping) == "0")
 
 
 def test_standby_that_cannot_start_says_why(bank: Bank) -> None:

@@ -15,6 +15,7 @@ from cube.cli.context import Settings, command
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
+from cube.model.storage.operations import STAGING_PREFIX
 from cube.model.units import format_size, plural
 from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import NodeVolumeView, SetAsideView, StandbyView, VolumeView
@@ -159,6 +160,8 @@ def _other_volumes(
             is_for_groups = all(claim.count(".") == 1 for claim in item.claims)
             # Of the nodes that share an engine, only one knows a restored volume's own name.
             is_better = (item.name, host) not in found or item.reference not in ("", item.name)
+            if item.name.startswith(STAGING_PREFIX):
+                continue  # Cube removes its temporary volumes by itself
             if is_for_groups and is_better and (item.name, host) not in skipped:
                 found[item.name, host] = node, item
     return [found[key] for key in sorted(found)]

@@ -69,7 +69,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     silent_ms: int = 0
     lag: int | None = None
     # True if the node should not be the leader, because it is draining or cordoned and may go away
-    # soon, its clock is wrong, or part of its agent keeps failing.
+    # soon, its clock is wrong, part of its agent keeps failing, or a database cannot reach it.
     is_unfit_to_lead: bool = False
 
 
@@ -274,7 +274,7 @@ def _replace_resting_leader(view: LeaderView) -> Step | None:
     if not view.members[view.leader].is_unfit_to_lead or view.has_tried_handover:
         return None
     successors = [member.address for member in _successors(view) if not member.is_unfit_to_lead]
-    why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock, or keeps failing"
+    why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock or a broken link, or keeps failing"
     return TransferLeadership(successors[0], why) if successors else None
 
 

@@ -44,6 +44,12 @@ grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, 
 select format('alter system set %I = %L', name, value)
     from {_DEFAULTS} join pg_settings using (name) where source = 'default' \\gexec
 """
+# The password changes with the cluster's key, so sessions of the old one may be a thief's.
+_SET_PASSWORD = """
+select rolpassword is distinct from '{verifier}' as is_new from pg_authid where rolname = '{role}' \\gset
+alter role {role} login replication password '{verifier}';
+select pg_terminate_backend(pid) from pg_stat_activity where usename = '{role}' and :'is_new';
+"""
 _UNDO = f"""
 select 'drop owned by {ROLE}', 'drop role {ROLE}' where to_regrole('{ROLE}') is not null \\gexec
 select format('alter system reset %I', name) from {_DEFAULTS} join pg_file_settings using (name)
@@ -169,8 +175,8 @@ class PsqlPrimary:
     async def prepare(self, password: str) -> None:
         hba_file = (await self.psql.run("show hba_file;")).decode(errors="replace").strip()
         await self._shell.run(scripts.ADMIT, hba_file)
-        role = f"alter role {ROLE} login replication password '{scram_verifier(password)}';"
-        await self.psql.run(f"{_PREPARE}{role} select pg_reload_conf();")
+        login = _SET_PASSWORD.format(role=ROLE, verifier=scram_verifier(password))
+        await self.psql.run(f"{_PREPARE}{login} select pg_reload_conf();")
 
     async def replication(self, name: str) -> Replication:
         return await self.psql.fetch(_REPLICATION.format(name=name, role=ROLE), Replication)
@@ -231,8 +237,11 @@ class PsqlPrimary:
 
 
 def scram_verifier(password: str) -> str:
-    """Return a password as PostgreSQL stores it (RFC 5803), so that no log can reveal it."""
-    salt = secrets.token_bytes(16)
+    """Return a random password as PostgreSQL stores it (RFC 5803), so that no log can reveal it.
+
+    The salt is derived from the password, so that the result changes only when the password does.
+    """
+    salt = hmac.digest(password.encode(), b"salt", "sha256")[:16]
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, SCRAM_ITERATIONS)
     stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
     server_key = hmac.digest(salted, b"Server Key", "sha256")

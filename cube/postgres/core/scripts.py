@@ -44,7 +44,7 @@ PSQL = f'{_LOGIN}PGAPPNAME="$1" exec psql -XqAtw -v ON_ERROR_STOP=1'
 BASE_BACKUP = f"{_LOGIN}exec pg_basebackup -w -D - -F tar -X fetch -c fast --no-manifest"
 RELEASE = f"""{STOP_WAITING}
 file=$PGDATA/postgresql.auto.conf
-grep -qs {PREFIX} "$file" || exit 0
+case $(cat "$file" 2>/dev/null) in *{PREFIX}*) ;; *) exit 0 ;; esac
 stop_waiting "$file" && kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"
 """
 
@@ -116,7 +116,8 @@ _COMMAND_LINE = """(select convert_to(string_agg(format('-c %s%s=%s%s', q, name,
 _STANDBY = f"""
 set -eu
 umask 077
-run={RUN_DIRECTORY} name=$4
+run={RUN_DIRECTORY} name=$4 newline='
+'
 unset PGPASSWORD PGHOSTADDR PGSERVICE PGOPTIONS PGAPPNAME
 export PGDATA="$1" HOME=$run
 # Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
@@ -154,7 +155,7 @@ copy_settings() {{
             fetch "$file" "pg_read_binary_file(convert_from(decode('$code', 'hex'), 'SQL_ASCII'))"
     done
     for path in "$PGDATA"/*/*.conf; do  # include_dir would still read a file that was deleted
-        printf '%s\\n' "$files" | cut -d ' ' -f 3- | grep -qxF -- "${{path#"$PGDATA"/}}" || rm -f "$path"
+        case $files$newline in *" ${{path#"$PGDATA"/}}$newline"*) ;; *) rm -f "$path" ;; esac
     done
     [ "$(hash_of standby.opts)" = "$(ask "select encode(sha256({_COMMAND_LINE}), 'hex')")" ] ||
         fetch standby.opts "{_COMMAND_LINE}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 import msgspec
@@ -34,7 +35,9 @@ from cube.model.storage.streams import (
     StreamStep,
 )
 from cube.model.storage.volumes import RelocateVolume
+from cube.scheduler import peers
 from cube.scheduler.failovers import Blocker, failover_outlook
+from cube.scheduler.standbys import next_change
 from tests.support.failovers import StandbyCluster, database
 from tests.support.postgres import POSTGRES
 from tests.support.volume_operations import advance, complete, data_on, node_id, start
@@ -439,3 +442,10 @@ def test_home_stops_probing_a_volume_that_never_had_postgres(was_postgres: bool)
     refuse(cluster, 1)
     cluster.do(EndStandby(cluster.standby.id))
     assert data_on(cluster, "a").is_replicated is was_postgres
+
+
+def test_standby_with_a_copy_stays_when_a_peer_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Streaming()
+    crowded = Counter({cluster.node("b"): 1})
+    monkeypatch.setattr(peers, "crowding", lambda *_: (crowded, None))
+    assert next_change(cluster.state, cluster.node("a"), cluster.now_ms, "seed") is None
