@@ -150,7 +150,9 @@ class DatabaseFaults(HostFaults):
     async def partial_return(self) -> None:
         """Let a home reach the log during its slow failover, while it still counts as down."""
         volume, home = self.rng.choice(sorted(self._world.homes.items()))
-        standby = self.cluster.watch.state.storage.standby_of(f"id-{home}", volume)
+        standby = self.cluster.watch.state.storage.standby_of(
+            self.cluster.hosts[home].node_id, volume
+        )
         with self.inject(HostFaults.partition_of_host, home):
             if standby is None or not await self._reaches(volume, OperationStep.HOLDING):
                 return
