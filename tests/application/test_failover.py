@@ -20,6 +20,7 @@ from tests.e2e.harness import wait_for
 from tests.faults.cluster import Agent
 from tests.faults.failovers import seconds
 from tests.faults.networks import CLIENTS
+from tests.faults.postgres import finished_second
 from tests.support.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -84,7 +85,16 @@ def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team:
     team.cluster.check_logs()
 
 
-def test_every_note_survives_the_loss_of_the_host_with_a_streaming_standby(team: Team) -> None:
+def test_streaming_standby_keeps_every_note_through_a_lost_host_and_a_dropped_table(
+    team: Team,
+) -> None:
+    def sql(statement: str) -> str:
+        return team.cube(
+            "exec", "notes.db.0", "--", "psql", "-U", "notes", "-Atc", statement
+        ).strip()
+
+    (repository := team.checkout.parent / "backups").mkdir()
+    team.cube("cluster", "settings", f"volume_repository={repository}")
     failover = (team.checkout / "compose.failover.yaml").read_text()
     streaming = failover.replace("pgdata: *failover", "pgdata: {x-cube: {standby: postgres}}")
     (team.checkout / "compose.failover.yaml").write_text(streaming)
@@ -92,6 +102,11 @@ def test_every_note_survives_the_loss_of_the_host_with_a_streaming_standby(team:
     wait_for(
         "every volume can fail over",
         lambda: all(one["standby"]["automatic"] for one in volumes(team) if one["standby"]),
+        COMMAND_TIMEOUT_S,
+    )
+    wait_for(
+        "there is a backup",
+        lambda: (volume(team)["backup"] or {}).get("snapshot"),
         COMMAND_TIMEOUT_S,
     )
     [home] = [one for one in team.cluster.agents if one.name == volume(team)["node_name"]]
@@ -102,6 +117,15 @@ def test_every_note_survives_the_loss_of_the_host_with_a_streaming_standby(team:
     assert team.acknowledged().keys() <= set(team.get_json(PRODUCTION_PORT, "/notes"))
     check = ("pg_amcheck", "-U", "notes", "--install-missing", "--heapallindexed", "notes")
     team.cube("exec", "notes.db.0", "--", *check)
+
+    notes = set(team.get_json(PRODUCTION_PORT, "/notes"))
+    before_drop = finished_second(sql)
+    sql("drop table notes_note")
+    assert not team.responds()
+    team.cube("volume", "restore", VOLUME, "--at", before_drop, "--yes")
+    wait_for("the site is back", team.responds, COMMAND_TIMEOUT_S)
+    assert set(team.get_json(PRODUCTION_PORT, "/notes")) == notes
+    assert team.request(PRODUCTION_PORT, "POST", "/notes/afterwards")[0] == 200
     team.cluster.check_logs()
 
 
