@@ -328,17 +328,18 @@ def follow(
     else:
         state = "running" if any(group.running for group in job.groups.values()) else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
-    is_submitted = verb == "submitted"
+    _conclude(settings, client, job, message, is_submitted=verb == "submitted")
+
+
+def _conclude(
+    settings: Settings, client: Client, job: JobView, message: str, *, is_submitted: bool
+) -> None:
     databases = check_databases(client, job) if is_submitted else []
     _print_result(settings, client, job.name, message)
-    for line in databases:
-        note(line)
-    _advise(client, job, is_submitted=is_submitted)
-
-
-def _advise(client: Client, job: JobView, *, is_submitted: bool) -> None:
     _note_kept_data(client, job)
     _offer_volume_moves(client, job)
+    for line in databases:
+        note(line)
     if is_submitted:
         note_risks(client, job.name)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
