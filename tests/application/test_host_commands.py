@@ -73,6 +73,17 @@ ingress = "{STATELESS}"
 checks = [{{type = "http", path = "/", interval = "1s"}}]
 update.min_healthy = "1s"
 """
+BANK = f"""
+name: bank
+services:
+  db:
+    image: {POSTGRES}
+    environment: {{POSTGRES_USER: bank, POSTGRES_PASSWORD: secret}}
+    volumes: ["db:/var/lib/postgresql/data"]
+    x-cube: {{update: {{min_healthy: 1s}}}}
+volumes:
+  db: {{x-cube: {{standby: postgres}}}}
+"""
 # It passes for a release of Cube until systemd starts it.
 BROKEN_PROGRAM = """#!/bin/sh
 case $* in "agent --config "*) echo this release is broken; exit 1 ;; esac
@@ -163,7 +174,11 @@ def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
     with unchanged(bed.hosts):
         output = laptop.cube("host", "reboot", home, code=2)
     assert re.search("down while its volumes move: .*notes.db.0", output)
+    (laptop.home / "bank.yaml").write_text(BANK)
+    laptop.cube("run", "--detach", laptop.home / "bank.yaml")
     run_stateless_site(bed, name_server)
+    copies = copies_of_bank(bed)
+    ask_bank(bed, "create table ledger as select 7 as n")
     visitors = [
         Visitor(bed.network, STATELESS, name_server=name_server.address, address=address)
         for address in name_server.lookup(STATELESS)
@@ -181,6 +196,9 @@ def test_two_commands_serve_the_application_over_https_and_it_survives_a_reboot(
     assert all(boot_id(host) != boots[host.name] for host in bed.hosts)
     assert [one.failures for one in visits] == [[], [], []]
     assert all(len({answer.address for answer in one.answers}) > 1 for one in visits)
+    assert copies_of_bank(bed) == copies
+    # Each swap begins a timeline, and a move by copying does not.
+    assert ask_bank(bed, "select n, timeline_id > 1 from ledger, pg_control_checkpoint()") == "7|t"
 
 
 def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends(
@@ -304,6 +322,24 @@ def run_stateless_site(bed: Bed, name_server: Bind) -> None:
     for address in public:
         visitor = Visitor(bed.network, STATELESS, address=address)
         wait_for(f"{address} serves the site", visitor.try_get, WAIT_S)
+
+
+def ask_bank(bed: Bed, sql: str) -> str:
+    return bed.laptop.cube("exec", "bank.db.0", "--", "psql", "-U", "bank", "-Atc", sql).strip()
+
+
+def copies_of_bank(bed: Bed) -> dict[str, str]:
+    """Wait until the standby is in sync, and identify a file in each copy that only copying writes."""
+
+    def is_in_sync() -> bool:
+        [volume] = [one for one in items(bed, "volume", "ls") if one["name"] == "bank_db"] or [{}]
+        return bool((volume.get("standby") or {}).get("in_sync"))
+
+    wait_for("the standby is in sync", is_in_sync, WAIT_S)
+    stat = "stat -c '%n %i %y' /var/lib/docker/volumes/bank_db*/_data/base/1/PG_VERSION || true"
+    found = {host.name: host.run("sh", "-c", stat).stdout for host in bed.hosts}
+    assert sorted(len(files.splitlines()) for files in found.values()) == [0, 1, 1]
+    return found
 
 
 def request(bed: Bed, number: int, method: str, path: str) -> tuple[int, str]:
