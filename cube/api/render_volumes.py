@@ -17,7 +17,7 @@ from cube.model.diagnostics.volume_standbys import (
     was_lossless,
 )
 from cube.model.ids import NodeId
-from cube.model.standby_tasks import is_checked
+from cube.model.standby_tasks import is_checked, is_leaving
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
     ORIGINAL_SUFFIX,
@@ -141,7 +141,7 @@ def standby_view(
     stream, since, reason = watched.stream, None, ""
     if standby is not None and stream is not None and watched.is_unprotected:
         since, reason = whole_second(stream.since_ms), stream_cause(state, standby)[0]
-    checked = standby is not None and is_checked(state, standby)
+    checked = standby is not None and is_checked(state, standby) and not is_leaving(state, standby)
     return StandbyView(
         status=watched.status.value,
         node="" if standby is None else state.name_of_node(standby.target),

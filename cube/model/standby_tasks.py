@@ -67,6 +67,12 @@ def is_checked(state: ClusterState, standby: Standby) -> bool:
     )
 
 
+def is_leaving(state: ClusterState, standby: Standby) -> bool:
+    """Return True if the standby is still in sync, but its task is stopping, as after an update."""
+    task = state.tasks.get(standby.stream.task_id) if standby.stream else None
+    return standby.in_sync and task is not None and not task.live
+
+
 def asks_for_stream(job: Job | None, name: str) -> bool:
     """Return True if the job sets `standby = "postgres"` for the volume. Others may only mount it."""
     return job is not None and job.spec.volumes.get(name, VolumeOptions()).is_postgres

@@ -274,7 +274,7 @@ def _replace_resting_leader(view: LeaderView) -> Step | None:
     if not view.members[view.leader].is_unfit_to_lead or view.has_tried_handover:
         return None
     successors = [member.address for member in _successors(view) if not member.is_unfit_to_lead]
-    why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock or a broken link, or keeps failing"
+    why = f"{view.members[view.leader].name} is draining, cordoned or faulty"
     return TransferLeadership(successors[0], why) if successors else None
 
 

@@ -44,7 +44,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     A `streaming` standby is kept by PostgreSQL's replication, and has no rounds. While it is
     `in_sync`, it has every acknowledged commit, and has yet to replay `lag_bytes` of them. Otherwise,
     the database has been unprotected since `unprotected_since`, for the `reason` given. `checked` is
-    true once Cube has accepted or `refused` the server.
+    true once Cube has accepted or `refused` the server, and `in_sync` reflects its last update.
     """
 
     status: str

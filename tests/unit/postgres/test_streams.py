@@ -15,6 +15,7 @@ from cube.model.failovers import usable_copy
 from cube.model.ids import TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Outcome, Rejected
+from cube.model.standby_tasks import is_leaving
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     Contents,
@@ -402,6 +403,15 @@ def test_update_succeeds_once_its_server_is_accepted_despite_an_earlier_refusal(
     updated(cluster).prepare("1", version=2)
     cluster.roll(1_000)
     assert cluster.deployment("db").status is DeploymentStatus.SUCCESSFUL
+
+
+def test_standby_is_known_to_be_leaving_as_soon_as_an_update_is_accepted() -> None:
+    cluster = updated(Streaming())
+    assert not is_leaving(cluster.state, cluster.standby)
+    cluster.prepare("1", version=2)
+    assert is_leaving(cluster.state, cluster.standby)
+    cluster.release()
+    assert not is_leaving(cluster.state, cluster.standby)
 
 
 @pytest.mark.parametrize(
