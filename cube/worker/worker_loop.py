@@ -141,8 +141,7 @@ class WorkerLoop:
         self.attachments, self.interruptions = Attachments(states), Interruptions()
         self._worker, self._node_id = worker, node_id
         self._drivers, self._prober, self._clock = drivers, prober, clock
-        self._states = states
-        self._is_caught_up = is_caught_up
+        self._states, self._is_caught_up = states, is_caught_up
         self._propose = propose
         self._port_tests = PortTests(ports, drivers)
         self._values, self._networks = values, networks

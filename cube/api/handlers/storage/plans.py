@@ -155,6 +155,18 @@ class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
     as_name: str = ""
 
 
+def _replay_until_ms(
+    state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice, now_ms: int
+) -> int:
+    """Return the time up to which a restore replays WAL, or 0 if it only uses a backup."""
+    if choice.snapshot or choice.at_ms is None or not archives_wal(state, volume_set):
+        return 0
+    if choice.at_ms > now_ms + TIME_OFF_MS:
+        detail = f"{format_time(choice.at_ms)} is in the future"
+        raise Problem("refused", detail, hint=f"give --at a time before {format_time(now_ms)}")
+    return choice.at_ms
+
+
 async def plan_restore(
     call: Call, id_: str, choice: RestoreChoice
 ) -> tuple[StartVolumeOperation, RestorePlan]:
@@ -164,11 +176,7 @@ async def plan_restore(
         return _plan_opening(state, id_, aside, choice)
     data, volume_set = find_volume(state, choice.reference)
     _require_repository(state, volume_set, choice.reference)
-    is_exact = archives_wal(state, volume_set) and not choice.snapshot
-    until_ms = (choice.at_ms or 0) if is_exact else 0
-    if until_ms > (now_ms := call.api.now_ms()) + TIME_OFF_MS:
-        detail = f"{format_time(until_ms)} is in the future"
-        raise Problem("refused", detail, hint=f"give --at a time before {format_time(now_ms)}")
+    until_ms = _replay_until_ms(state, volume_set, choice, call.api.now_ms())
     source = state.nodes.get(data.node_id)
     target = _restore_target(state, volume_set, choice)
     try:
