@@ -90,7 +90,8 @@ FEATURES = {
     ),
     "standbys and failover": "tests/faults/test_volume_failovers.py",
     "PostgreSQL's standby": (
-        "tests/faults/test_postgres_standby.py::test_no_commit_is_lost_when_the_homes_plug_is_pulled"
+        "tests/faults/test_postgres_standby.py"
+        "::test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update"
     ),
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
     "the single file": (
