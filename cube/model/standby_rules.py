@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 import msgspec
@@ -16,6 +17,7 @@ MAX_LOSS_MS_MAX = 7 * 24 * 3_600_000
 FAILOVER_AFTER_MS_MIN, FAILOVER_AFTER_MS_MAX = 10_000, 24 * 3_600_000
 POSTGRES_FAILOVER_AFTER_MS = 5_000  # the default and the minimum; nothing is lost by failing over
 POSTGRES_NODES_MIN = 3  # the nodes that remain after a failure must be a quorum
+_POSTGRES_TAG = re.compile(r"(?:(?:^|/)(?:postgres|postgis):|[:-]pg)(\d\d)(?![^-.@])[^/]*$")
 
 
 class DeclaredSet(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +46,12 @@ class DeclaredSet(msgspec.Struct, frozen=True, kw_only=True):
 
     def interval_ms(self, default_ms: int) -> int:
         return standby_interval_ms(self.volumes.values(), default_ms)
+
+
+def postgres_major(image: str) -> str:
+    """Return the major version of PostgreSQL that an image's tag names, or "" if it names none."""
+    found = _POSTGRES_TAG.search(image)
+    return found[1] if found else ""
 
 
 def standby_interval_ms(volumes: Iterable[VolumeOptions], default_ms: int) -> int:

@@ -83,7 +83,7 @@ class Gate:
         self._goal = 0  # the position that a joining standby must reach
         self._mark: tuple[int, int] | None = None  # a position that it has yet to confirm, and when
         self._join_at_ms = 0
-        self._stop_at_ms: int | None = None
+        self._releasing_ms: tuple[int, int] | None = None  # a stall's first and last proposals
 
     def next_step(
         self, seen: Replication, standby: Standby | None, now_ms: int, *, may_join: bool
@@ -91,7 +91,7 @@ class Gate:
         """Return what to do. `may_join` is False if the standby is known not to work."""
         is_close, is_stalled = self._measure(seen, now_ms)
         if not is_stalled or self._phase is _Phase.RELEASED:
-            self._stop_at_ms = None
+            self._releasing_ms = None
         if self._phase is _Phase.RELEASED:
             self._phase = _Phase.IDLE
             return Step.CLEAR if seen.waits_for.startswith(PREFIX) else Step.WAIT
@@ -100,9 +100,10 @@ class Gate:
         if seen.waits_for.startswith(PREFIX) and (is_stalled or not (is_required and is_wanted)):
             self._phase = _Phase.IDLE
             self._join_at_ms = now_ms + (REJOIN_MS if is_stalled and is_required else 0)
-            if self._stop_at_ms is None:
-                self._stop_at_ms = now_ms + CUT_OFF_MS
-            return Step.STOP if now_ms >= self._stop_at_ms else Step.PROPOSE_RELEASE
+            # Judge by the last proposal, because this agent may have been frozen since `seen`.
+            first_ms, last_ms = self._releasing_ms or (now_ms, now_ms)
+            self._releasing_ms = first_ms, now_ms
+            return Step.STOP if last_ms - first_ms >= CUT_OFF_MS else Step.PROPOSE_RELEASE
         if standby is None or standby.in_sync:
             self._phase = _Phase.IDLE
             # Somebody else has changed the setting.

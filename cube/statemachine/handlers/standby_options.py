@@ -10,9 +10,11 @@ from cube.model.standby_rules import (
     POSTGRES_NODES_MIN,
     groups_needing_lease,
     has_two_hosts,
+    postgres_major,
     standby_sets,
     unmet_max_loss,
 )
+from cube.model.storage.volumes import volumes_of
 from cube.model.units import exact_duration
 from cube.statemachine.draft import Draft
 
@@ -53,7 +55,32 @@ def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None
     added = _requested(spec) - (set() if job is None else _requested(job.spec))
     if added and not has_two_hosts(draft.every_node()):
         return Rejected(RejectReason.REFUSED, f"volumes.{min(added)}.standby: {_ONE_HOST}")
+    return None if job is None else _upgrade_refusal(draft, job, spec)
+
+
+def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec) -> Rejected | None:
+    """Reject an image whose tag names another major version than a protected database has.
+
+    If a tag names none, the update is rolled back once its server has been checked.
+    """
+    for standby in draft.storage.standbys:
+        name, database = standby.names[0], standby.stream and standby.stream.database
+        if not database or standby.copy is None or name not in _databases(spec):
+            continue
+        old, new = (_major_of(one, name) for one in (job.spec_of(database.version), spec))
+        if old and new and old != new:
+            return Rejected(
+                RejectReason.REFUSED,
+                f"volumes.{name}.standby: the database is of PostgreSQL {old}, and version {new} "
+                "cannot read its files; keep the earlier image, or dump the database and restore "
+                "it into a new volume",
+            )
     return None
+
+
+def _major_of(spec: JobSpec | None, volume: str) -> str:
+    groups = () if spec is None else spec.groups.values()
+    return next((postgres_major(one.image) for one in groups if volume in volumes_of(one)), "")
 
 
 def setting_refusal(state: ClusterState, standby_ms: int) -> Rejected | None:

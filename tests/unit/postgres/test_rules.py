@@ -1,4 +1,4 @@
-"""Tests for the decisions on which servers can have a standby, and on how old copies are reused."""
+"""Tests for the decisions on suitable servers, on stopping one, and on reusing old copies."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.postgres.core.commits import Gate, Replication, Step, standby_name
 from cube.postgres.core.reuse import OldCopy, Refill, Source, refill_of, wal_offset
 from cube.postgres.core.servers import refusal
 from tests.support.postgres import server
+from tests.unit.postgres.test_streams import Streaming
 
 DATA = "/var/lib/postgresql/data"
 NAMES = "synchronous_standby_names"
@@ -102,3 +104,13 @@ def test_old_copy_is_reused_only_as_far_as_it_shares_the_history(
 ) -> None:
     source = Source("7", 3, {1: 0x40000A0, 2: 0x90000A0}, "0000000000000008", 1 << 30)
     assert refill_of(copy, source) is expected
+
+
+def test_frozen_agent_looks_again_before_it_stops_the_database() -> None:
+    standby, gate = Streaming().standby, Gate()
+    alone = Replication(standby_name(standby.id), position=1)
+    steps = [
+        gate.next_step(seen, standby, now_s * 1000, may_join=True)
+        for now_s, seen in ((0, alone), (4, alone), (60, alone), (61, alone._replace(flushed=1)))
+    ]
+    assert steps == [Step.WAIT, Step.PROPOSE_RELEASE, Step.PROPOSE_RELEASE, Step.WAIT]

@@ -53,8 +53,8 @@ def prepared(system_id: str) -> Database:
 class Streaming(StandbyCluster):
     """A cluster whose database runs on "a", with a standby on "b" that is in sync."""
 
-    def __init__(self) -> None:
-        super().__init__(database(options=POSTGRES), target="")
+    def __init__(self, image: str = "db") -> None:
+        super().__init__(database(options=POSTGRES, image=image), target="")
         self.see("a", Contents.FILLED)
         self.protect("a", "b")
 
