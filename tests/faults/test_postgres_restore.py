@@ -52,8 +52,8 @@ def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path)
         before_drop = finished_second(bank.sql)
         bank.sql("drop table ledger")
 
-        refusal = cube("volume", "restore", VOLUME, "--at", "2999-01-01", "--yes", code=1)
-        assert "the archived WAL does not cover that time" in refusal
+        refusal = cube("volume", "restore", VOLUME, "--at", "2999-01-01", "--yes", code=5)
+        assert "is in the future" in refusal
         assert bank.sql("select to_regclass('ledger') is null") == "t"
         assert len(backups(bank)) == 1  # the failover left no gap, and WAL is not listed
 

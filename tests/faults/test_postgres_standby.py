@@ -193,7 +193,6 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
     with connect(bank.team.cluster.network.engine(home.number)) as engine:
         assert list(engine.events(began, int(time.time()) + 1, {"event": "pause"})) == []
     bank.acknowledged = before
-    assert "in the future" in bank.team.cube("volume", "restore", VOLUME, "--at=2999-01-01", code=5)
     bank.sql("drop table ledger")
     bank.team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")
