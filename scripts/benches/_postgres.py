@@ -97,7 +97,7 @@ def measure(bank: Bank, size_mb: int, pairs: int) -> dict[str, Any]:
     began = int(time.time())
     bank.deploy("off")
     bank.sql("select 1")
-    for steps in ("dt", "G", "v", "p"):  # together, they would exceed a command's time limit
+    for steps in ("dt", "g", "v", "p"):  # together, they would exceed a command's time limit
         _pgbench(bank, "-iq", f"-I{steps}", f"--scale={max(1, round(size_mb / MB_PER_SCALE))}")
     rates = []
     for _ in range(pairs):
