@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
@@ -159,7 +161,8 @@ class NodeDatabases:
         primary = self._primary(task, mounted_at)
         try:
             server = await primary.inspect() if await primary.open(is_exclusive=False) else None
-            if server is None or refusal(server, mounted_at):
+            # Sessions that do not wait for a standby do not keep a backup from being complete.
+            if server is None or refusal(replace(server, unsafe_default=""), mounted_at):
                 yield None
             else:
                 path = path_in_volume(server.directory, mounted_at) or ""

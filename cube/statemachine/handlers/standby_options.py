@@ -71,9 +71,9 @@ def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec) -> Rejected | None:
         if old and new and old != new:
             return Rejected(
                 RejectReason.REFUSED,
-                f"volumes.{name}.standby: the database is of PostgreSQL {old}, and version {new} "
-                "cannot read its files; keep the earlier image, or dump the database and restore "
-                "it into a new volume",
+                f"volumes.{name}.standby: the database was created by PostgreSQL {old}, and "
+                f"version {new} cannot read its files; keep the earlier image, or dump the "
+                "database and restore it into a new volume",
             )
     return None
 
