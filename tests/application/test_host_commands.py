@@ -370,7 +370,8 @@ def interrupt_add(bed: Bed, sent: signal.Signals, path: Path) -> None:
 
 def items(bed: Bed, *args: str) -> list[dict[str, Any]]:
     output = bed.laptop.cube(*args, "-o", "json")
-    return list(json.loads(output)["items"])
+    document = re.sub(r"(?m)^note: .*", "", output)  # stderr is mixed in
+    return list(json.loads(document)["items"])
 
 
 def boot_id(host: SystemdHost) -> str:
