@@ -48,7 +48,7 @@ class WalStore(Protocol):
     """One volume's server and its part of the repository. All methods may raise VolumeFailed."""
 
     async def position(self, unless: str) -> Position | None:
-        """Commit, and return the position after that, or None if no suitable server is running.
+        """Commit, and return the position after that, or None if the server is not running.
 
         If its `transactions` still equal `unless`, return the position without a commit.
         """

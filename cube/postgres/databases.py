@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
@@ -31,7 +29,7 @@ from cube.postgres.adapters.wal import wal_position
 from cube.postgres.core import archive, scripts
 from cube.postgres.core.archive import Position
 from cube.postgres.core.commits import standby_name
-from cube.postgres.core.servers import path_in_volume, refusal
+from cube.postgres.core.servers import backup_refusal, path_in_volume
 from cube.postgres.home_loop import Hold, HomeLoop
 from cube.postgres.target_loop import TargetLoop
 from cube.trust.stored_values import StoredValues
@@ -152,7 +150,10 @@ class NodeDatabases:
 
     @contextlib.asynccontextmanager
     async def connect(self, name: str) -> AsyncIterator[Connection | None]:
-        """Yield a connection to the volume's server, or None if no suitable one is running."""
+        """Yield a connection to the volume's server, or None if it is not running yet.
+
+        Raise VolumeFailed if the server is not suitable for backups.
+        """
         state = self.states.state
         if (task := database_task(state, self.node_id, name)) is None:
             yield None
@@ -161,9 +162,10 @@ class NodeDatabases:
         primary = self._primary(task, mounted_at)
         try:
             server = await primary.inspect() if await primary.open(is_exclusive=False) else None
-            # Sessions that do not wait for a standby do not keep a backup from being complete.
-            if server is None or refusal(replace(server, unsafe_default=""), mounted_at):
+            if server is None or server.is_standby:
                 yield None
+            elif failure := backup_refusal(server, mounted_at):
+                raise VolumeFailed(failure.code, failure.detail)
             else:
                 path = path_in_volume(server.directory, mounted_at) or ""
                 yield Connection(primary, server.owner, path)

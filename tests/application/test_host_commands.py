@@ -329,7 +329,7 @@ def ask_bank(bed: Bed, sql: str) -> str:
 
 
 def copies_of_bank(bed: Bed) -> dict[str, str]:
-    """Wait until the standby is in sync, and identify a file in each copy that only copying writes."""
+    """Wait until the standby is in sync, and return a fingerprint that a new copy would change."""
 
     def is_in_sync() -> bool:
         [volume] = [one for one in items(bed, "volume", "ls") if one["name"] == "bank_db"] or [{}]

@@ -79,3 +79,9 @@ def refusal(server: Server, mounted_at: str) -> VolumeFailure | None:
     }
     name = next((name for name, is_wrong in is_unsafe.items() if is_wrong), "")
     return VolumeFailure(FailureCode.UNSAFE_SETTING, f"{name}={settings[name]}") if name else None
+
+
+def backup_refusal(server: Server, mounted_at: str) -> VolumeFailure | None:
+    """Return why the server's base backups and WAL could not be relied on, or None."""
+    # A backup is complete even if some sessions do not wait for the standby.
+    return refusal(msgspec.structs.replace(server, unsafe_default=""), mounted_at)

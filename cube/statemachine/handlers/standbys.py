@@ -418,7 +418,7 @@ def _store(draft: Draft, standbys: Collection[Standby]) -> None:
 
 
 def _has_found_no_postgres(draft: Draft, standby: Standby) -> bool:
-    """Return True if the volume's first standby has never reached a server, so nothing needs undoing."""
+    """Return True if PostgreSQL was never found in the volume, so there is nothing to undo."""
     stream = standby.stream
     if stream is None or stream.database is not None or stream.refusal is None:
         return False

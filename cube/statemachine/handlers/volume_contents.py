@@ -168,7 +168,7 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
 
 
 def _may_be_refused(draft: Draft, job: Job, group: GroupSpec, task: Task) -> bool:
-    """Return True if the task's update of a protected database is being checked, or was rolled back.
+    """Return True if the task belongs to a database update that is unchecked or was rolled back.
 
     PostgreSQL 18 starts a new database in an anonymous volume. If the slot kept that volume, the
     earlier database could have no standby after the rollback.

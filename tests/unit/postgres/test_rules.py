@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
+from cube.postgres import databases
 from cube.postgres.core.commits import Gate, Replication, Step, standby_name
 from cube.postgres.core.reuse import OldCopy, Refill, Source, refill_of, wal_offset
-from cube.postgres.core.servers import refusal
+from cube.postgres.core.servers import Server, refusal
 from tests.support.postgres import server
 from tests.unit.postgres.test_streams import Streaming
 
@@ -114,3 +118,35 @@ def test_frozen_agent_looks_again_before_it_stops_the_database() -> None:
         for now_s, seen in ((0, alone), (4, alone), (60, alone), (61, alone._replace(flushed=1)))
     ]
     assert steps == [Step.WAIT, Step.PROPOSE_RELEASE, Step.PROPOSE_RELEASE, Step.WAIT]
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        (server(), "connected"),
+        (replace(server(), unsafe_default="synchronous_commit=off for role app"), "connected"),
+        (replace(server(), is_standby=True), "not running"),
+        (server(fsync="off"), "fsync=off"),
+        (replace(server(), stray="/data/uploads"), "/data/uploads"),
+    ],
+)
+async def test_backups_learn_why_a_running_server_is_unsuitable(
+    found: Server, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(databases, "database_task", Mock())
+    monkeypatch.setattr(databases, "mount_point", Mock(return_value=DATA))
+    node = Mock(_primary=Mock(return_value=AsyncMock(inspect=AsyncMock(return_value=found))))
+    try:
+        async with databases.NodeDatabases.connect(node, "data") as connection:
+            seen = "not running" if connection is None else "connected"
+    except VolumeFailed as error:
+        seen = error.failure.detail
+    assert seen == expected
+
+
+@pytest.mark.parametrize(
+    ("detail", "ending"), [("", "that time"), ("1800000000000", "earlier one is 2027-01-15")]
+)
+def test_time_outside_the_archive_names_the_nearest_earlier_one(detail: str, ending: str) -> None:
+    failure = VolumeFailure(FailureCode.NOT_ARCHIVED, detail)
+    assert ending in describe_failure(failure, OperationKind.RESTORE, "data", "n2").why
