@@ -58,7 +58,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "login": ("login", "Use a cluster from this machine."),
     "context": ("context", "Clusters of `cube login`: ls, use, rm, show."),
-    "volume": ("volume", "Named volumes: ls, move, backup, restore, rm."),
+    "volume": ("volumes.volume", "Named volumes: ls, move, backup, restore, rm."),
     "image": ("image", "Images that the cluster has itself: push, ls, show, rm."),
     "ui": ("ui", "Open the dashboard in a browser, signed in."),
     "debug": ("debug", "Collect state and logs for a bug report: bundle."),

@@ -9,8 +9,8 @@ import time
 from typing import Any
 
 from tests.application.base_images import POSTGRES
-from tests.faults.databases import connect
-from tests.faults.postgres import VOLUME, Bank
+from tests.faults.data.databases import connect
+from tests.faults.data.postgres import VOLUME, Bank
 
 MB_PER_SCALE = 15  # the size of pgbench's tables
 LOAD_S = 15

@@ -13,7 +13,7 @@ from typing import Any
 from cube.volumes.adapters.toolbox import LABEL_TOOL
 from tests.application.base_images import POSTGRES, import_image
 from tests.e2e.harness import wait_for
-from tests.faults.databases import DATABASES, VOLUME, Server, connect, servers_on
+from tests.faults.data.databases import DATABASES, VOLUME, Server, connect, servers_on
 from tests.faults.networked import Networked
 
 MB = 1_000_000

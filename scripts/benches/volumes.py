@@ -35,12 +35,12 @@ from benches import _postgres, _standbys
 
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
 from tests.e2e.harness import wait_for
-from tests.faults.databases import JOB, VOLUME, Server, connect, servers_on
+from tests.faults.data.databases import JOB, VOLUME, Server, connect, servers_on
+from tests.faults.data.postgres import new_bank
 from tests.faults.engines import why_no_engines
 from tests.faults.networked import TASK_LABEL, Networked, networked
 from tests.faults.networks import CLIENTS
-from tests.faults.postgres import new_bank
-from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
+from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
 
 MB = 1_000_000
 HOSTS = (1, 2, 3)

@@ -26,7 +26,7 @@ from tests.contract.private_engine import current_docker, has_containerd_store
 from tests.e2e.harness import wait_for
 from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
-from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
+from tests.support.servers.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 

@@ -18,10 +18,10 @@ from tests.application.base_images import POSTGRES
 from tests.application.team import COMMAND_TIMEOUT_S, PRODUCTION_PORT, Team, new_team
 from tests.e2e.harness import wait_for
 from tests.faults.cluster import Agent
-from tests.faults.failovers import seconds
+from tests.faults.data.failovers import seconds
+from tests.faults.data.postgres import finished_second
 from tests.faults.networks import CLIENTS
-from tests.faults.postgres import finished_second
-from tests.support.receivers import webhook
+from tests.support.servers.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 

@@ -25,14 +25,14 @@ from tests.contract.private_engine import private_engine
 from tests.e2e.harness import wait_for
 from tests.e2e.upgrades import released_executable
 from tests.faults.networks import CLIENTS
-from tests.faults.proxies import UNVERIFIED_TLS
-from tests.faults.visitor import Visitor
+from tests.faults.traffic.proxies import UNVERIFIED_TLS
+from tests.faults.traffic.visitor import Visitor
 from tests.releases.supported import RELEASES
-from tests.support.bind import ZONE, Bind
-from tests.support.debian_server import OFFERED, PLAIN_USER, SUDO_USER
+from tests.support.hosts.debian_server import OFFERED, PLAIN_USER, SUDO_USER
+from tests.support.hosts.rented_hosts import PROGRAMS, Bed, rented_hosts
+from tests.support.hosts.systemd_host import SystemdHost
 from tests.support.programs import require
-from tests.support.rented_hosts import PROGRAMS, Bed, rented_hosts
-from tests.support.systemd_host import SystemdHost
+from tests.support.servers.bind import ZONE, Bind
 
 pytestmark = [
     pytest.mark.e2e,

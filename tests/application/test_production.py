@@ -28,7 +28,7 @@ from tests.documented.pages import ROOT, read_page
 from tests.e2e.harness import wait_for
 from tests.faults.networks import CLIENTS
 from tests.support.programs import require
-from tests.support.receivers import webhook
+from tests.support.servers.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 

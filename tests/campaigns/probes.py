@@ -20,7 +20,7 @@ from tests.campaigns.expected import Mount, Published, Route
 from tests.campaigns.implied import Connection
 from tests.campaigns.standins import StandIns
 from tests.faults.networks import Hosts, inside
-from tests.faults.proxies import UNVERIFIED_TLS
+from tests.faults.traffic.proxies import UNVERIFIED_TLS
 
 # Each container listens here, so that the names of services without a port can be checked too.
 NAME_PORT = 61999

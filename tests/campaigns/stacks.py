@@ -33,7 +33,7 @@ from tests.campaigns.probes import Container, Probes
 from tests.campaigns.standins import StandIns
 from tests.faults.cluster import FaultCluster
 from tests.faults.engines import CHECKOUT, HostsWithEngines
-from tests.faults.proxies import IMAGE, import_proxy
+from tests.faults.traffic.proxies import IMAGE, import_proxy
 
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 # specifies which compose file to run when a directory contains several

@@ -12,7 +12,7 @@ from cube.model.notifications import SendError, SendFailure
 from cube.notify.adapters.sender import TIMEOUT_S, ProcessSender
 from cube.ports.notify import Message
 from tests.support.ports import free_ports
-from tests.support.receivers import mail_server, mail_url, webhook
+from tests.support.servers.receivers import mail_server, mail_url, webhook
 
 MESSAGE = Message("[shop] n2 is down", "n2 is down\n  try: cube node show n2", "failure")
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.harness import TestCluster, wait_for
 from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
-from tests.support.s3 import CREDENTIALS, s3_server
+from tests.support.servers.s3 import CREDENTIALS, s3_server
 
 pytestmark = [
     pytest.mark.e2e,

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.e2e.harness import TestCluster
-from tests.support.receivers import mail_server, mail_url, webhook
+from tests.support.servers.receivers import mail_server, mail_url, webhook
 
 pytestmark = pytest.mark.e2e
 

@@ -1,4 +1,4 @@
-"""A fake DnsProvider. tests/contract/test_dns_provider.py compares it with the real one."""
+"""A fake DnsProvider. tests/contract/sites/test_dns_provider.py compares it with the real one."""
 
 from __future__ import annotations
 

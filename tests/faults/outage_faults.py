@@ -16,7 +16,7 @@ from pathlib import Path
 
 import docker
 
-from tests.faults.databases import connect
+from tests.faults.data.databases import connect
 from tests.faults.networked import SERVER, add_server
 from tests.faults.observer import judge
 from tests.faults.outages import DISK_MIB, LEAK_FILE, Stage, disk_of

@@ -22,13 +22,13 @@ from typing import Any
 
 from tests.e2e.harness import ROOT, Json, wait_for
 from tests.faults.cluster import Agent
-from tests.faults.databases import connect
+from tests.faults.data.databases import connect
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import INTERFACE, SERVER, TASK_LABEL, Networked, add_server, ask
 from tests.faults.networks import CLIENTS
 from tests.faults.observer import LATENESS_S_MAX, OUTAGE_S, REPORT_S, TAIL_S, Probe, Round, Service
 from tests.raft.disks import directory_for_disks
-from tests.support.receivers import Inbox, webhook
+from tests.support.servers.receivers import Inbox, webhook
 
 DISK_MIB = 4096  # in memory, and nearly empty
 FIRST_PORT = 8100

@@ -10,7 +10,7 @@ import pytest
 
 from tests.application.team import Team
 from tests.e2e.harness import Json, wait_for
-from tests.faults.failovers import seconds
+from tests.faults.data.failovers import seconds
 from tests.faults.networked import networked
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.systemd_host import CUBE, SystemdHost, systemd_hosts, until
+from tests.support.hosts.systemd_host import CUBE, SystemdHost, systemd_hosts, until
 
 pytestmark = [
     pytest.mark.e2e,

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.debian_server import server_tree, write_files
+from tests.support.hosts.debian_server import server_tree, write_files
 
 SUITE = "trixie"
 SERVER_PACKAGES = (

@@ -19,7 +19,7 @@ from typing import Any
 
 from tests.real_hosts.disk import ROUTER
 from tests.real_hosts.lab import TIMEOUT_S, CommandFailed, Host, Lab, eventually
-from tests.support.debian_server import SUDO_USER
+from tests.support.hosts.debian_server import SUDO_USER
 
 HERE = Path(__file__).parent
 PROGRAM = "/usr/local/bin/cube"

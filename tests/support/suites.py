@@ -83,14 +83,14 @@ FEATURES = {
         "tests/e2e/jobs/test_volume_archives.py::test_imported_directory_reaches_the_job_and_is_exported_unchanged"
     ),
     "taking over Docker Compose's data": (
-        "tests/faults/test_compose_takeover.py::test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged"
+        "tests/faults/data/test_compose_takeover.py::test_every_kind_of_volume_is_taken_over_on_its_host_and_later_purged"
     ),
     "large directories": (
         "tests/e2e/jobs/test_large_projects.py::test_large_directories_are_sent_once_and_follow_edits_and_rollbacks"
     ),
-    "standbys and failover": "tests/faults/test_volume_failovers.py",
+    "standbys and failover": "tests/faults/data/test_volume_failovers.py",
     "PostgreSQL's standby": (
-        "tests/faults/test_postgres_standby.py"
+        "tests/faults/data/test_postgres_standby.py"
         "::test_no_commit_is_lost_when_the_homes_plug_is_pulled_after_a_minor_update"
     ),
     "building images": "tests/faults/test_own_images.py::test_image_built_from_source_runs_on_every_host",
@@ -107,8 +107,8 @@ FEATURES = {
     "the forecast and alarms": (
         "tests/simulation/test_simulation.py::test_simulated_outages_are_forecast_and_reported"
     ),
-    "sites and certificates": "tests/faults/test_certified_sites.py",
-    "sites that outlive a host": "tests/faults/test_silent_host.py",
+    "sites and certificates": "tests/faults/traffic/test_certified_sites.py",
+    "sites that outlive a host": "tests/faults/traffic/test_silent_host.py",
     "upgrades": (
         "tests/e2e/test_rolling_upgrade.py::test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks"
     ),
@@ -117,7 +117,7 @@ FEATURES = {
     ),
     "rollouts": "tests/e2e/jobs/test_rollouts.py::test_no_request_fails_during_rolling_update_under_load",
     "finishing requests before a stop": (
-        "tests/faults/test_sites.py::test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced"
+        "tests/faults/traffic/test_sites.py::test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced"
     ),
     "autoscaling": "tests/e2e/test_autoscaling.py",
     "the dashboard": "tests/e2e/test_dashboard_live.py",
@@ -136,7 +136,7 @@ FEATURES = {
         "tests/e2e/trust/test_login_through_ssh.py::test_every_kind_of_connection_works_through_one_ssh_login"
     ),
     "the security promises": (
-        "tests/faults/test_sites.py::test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added"
+        "tests/faults/traffic/test_sites.py::test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added"
     ),
     "key rotation": (
         "tests/e2e/trust/test_stolen_node.py::test_all_keys_are_replaced_when_compromised_node_is_removed"

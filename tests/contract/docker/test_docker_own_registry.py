@@ -35,8 +35,8 @@ from tests.e2e.registry import registry
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import served
 from tests.support import pushing
-from tests.support.distribution import Distribution, distribution
 from tests.support.ports import free_ports
+from tests.support.servers.distribution import Distribution, distribution
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
 

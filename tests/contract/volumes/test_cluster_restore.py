@@ -25,7 +25,7 @@ from tests.contract.volumes.backup_rig import BackupRig
 from tests.support.builders import START_MS, World, job_spec
 from tests.support.command_line import Done, cube_alone
 from tests.support.data_dirs import KEYS
-from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
+from tests.support.servers.s3 import CREDENTIALS, PASSWORD, s3_server
 from tests.unit.cli.cluster.test_cli_restore import a_world, restored_state
 
 pytestmark = [pytest.mark.root, pytest.mark.docker]

@@ -22,7 +22,7 @@ from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.restic_cluster import list_snapshots
 from cube.volumes.core.restic_output import format_time, size_tags, volume_tags
 from tests.contract.volumes.backup_rig import BackupRig, describe, plant_odd_files
-from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
+from tests.support.servers.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = pytest.mark.docker
 

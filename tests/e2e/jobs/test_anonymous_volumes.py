@@ -1,4 +1,4 @@
-"""Tests for an image's VOLUME with a real agent. tests/faults/test_histories.py has the rest."""
+"""Tests for an image's VOLUME with a real agent. tests/faults/data/test_histories.py has the rest."""
 
 from __future__ import annotations
 

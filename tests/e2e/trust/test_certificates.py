@@ -12,7 +12,7 @@ import pytest
 
 from cube.sites.adapters.acme.authority import MODULE
 from tests.e2e.harness import TestCluster, wait_for
-from tests.support.pebble import Pebble, Site, is_installed
+from tests.support.servers.pebble import Pebble, Site, is_installed
 
 # These tests need root in order to use port 80 and a private hosts file.
 pytestmark = [pytest.mark.e2e, pytest.mark.root]

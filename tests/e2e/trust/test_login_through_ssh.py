@@ -27,7 +27,7 @@ import pytest
 from tests.contract.docker_rig import IMAGE, engine_for_tests
 from tests.e2e.harness import ROOT, TestCluster, wait_for
 from tests.support.ports import free_ports
-from tests.support.sshd import Sshd, login_host, make_keys, ssh_wrapper
+from tests.support.servers.sshd import Sshd, login_host, make_keys, ssh_wrapper
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.needs("ssh", "sshd", "sudo", "mount")]
 

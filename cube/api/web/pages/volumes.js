@@ -133,7 +133,7 @@ function Measure({ node, copies, onSizes }) {
   return null;
 }
 
-// As in cube/cli/commands/volume_list.py.
+// As in cube/cli/commands/volumes/listing.py.
 function loss({ backup, standby, unchanged }) {
   if (unchanged) return "lose nothing";
   const at = standby?.good_until;

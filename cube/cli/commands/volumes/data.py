@@ -1,0 +1,344 @@
+"""The `cube volume` commands that move, back up and restore the data in volumes."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+
+import click
+
+from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at, utc_time
+from cube.cli.commands.volumes.progress import LOCKED, source_of, starting, wait_for
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command
+from cube.cli.errors import to_command_error
+from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
+from cube.cli.output import age, note, out, print_json_result, table, until
+from cube.cli.waiting.progress import state_of
+from cube.client.clustertime import now
+from cube.client.errors import ApiProblem
+from cube.model.diagnostics.volume_failures import volumes_named
+from cube.model.units import format_duration, format_size
+from cube.model.views.volumes import (
+    MovePlan,
+    OperationView,
+    RestorePlan,
+    SetAsideView,
+    VolumeHistory,
+)
+
+volume_argument = click.argument("name", metavar="VOLUME")
+
+_SWAP = "the standby takes over, so nothing is copied unless the database has unlogged tables"
+
+
+@contextlib.contextmanager
+def explaining(what: str) -> Iterator[None]:
+    """Convert a rejected or failed request to a CommandError with the message `what`."""
+    try:
+        yield
+    except ApiProblem as problem:
+        error = to_command_error(problem)
+        if error is None or problem.code not in ("refused", "driver_failed", "node_unreachable"):
+            raise
+        raise CommandError(error.code, what, error.what, error.hint) from None
+
+
+@command("move", waits=True)
+@volume_argument
+@click.argument("node", metavar="[NODE]", default="", required=False)
+@click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
+@yes_option
+def volume_move(settings: Settings, name: str, node: str, dry_run: bool, yes: bool) -> None:
+    """Move a volume and its tasks to another node.
+
+    The data is copied while the tasks run. The tasks are then stopped, the remaining changes are
+    copied, and the tasks start on NODE. Volumes used by the same tasks move together. If the move
+    fails, the tasks keep running where they were. Use VOLUME@NODE if several nodes have a volume of
+    that name.
+
+    NODE defaults to the node of the volume's standby, which needs only the changes, or else to the
+    most suitable node.
+    """
+    client = settings.client
+    with explaining(f"cannot move volume {name}{node and f' to {node}'}"):
+        plan = client.plan_move(name, node)
+        for warning in plan.warnings:
+            note(f"warning: {warning}")
+        if dry_run:
+            print_json_result(settings, plan)
+            if settings.output != "json":
+                _print_move_plan(plan, f"cube volume move {name} {node or plan.target}")
+            return
+        if plan.costs_majority:
+            confirm(f"move volume {name} and interrupt its quorum", yes=yes)
+        with starting("move", name):
+            operation = client.move_volume(name, node or plan.target)
+    size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
+    note(f"moving {volumes_named(plan.volumes)}{size} from {plan.source} to {plan.target}")
+    if plan.swap:
+        note(_SWAP)
+    wait_for(settings, operation, plan.tasks)
+    moved = f"moved {volumes_named(plan.volumes)} to {plan.target}"
+    settings.report.done(moved)
+    kept = "" if plan.swap else f"; {plan.source} keeps the old data for a day"
+    note(f"{moved}{kept}. next: cube volume ls")
+
+
+def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
+    unknown = "could not be measured in time"
+    interruption = "none, because no service is using the data"
+    if plan.tasks:
+        interruption = f"a restart of {', '.join(plan.tasks)}"
+    if plan.tasks and plan.interruption_max is not None:
+        copying = format_duration(math.ceil(plan.interruption_max) * 1000)
+        interruption += f", plus up to about {copying} of copying"
+    free_text = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
+    out(f"{volumes_named(plan.volumes)} would move from {plan.source} to {plan.target}")
+    out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
+    out(f"  room:          {free_text} on {plan.target}")
+    out(f"  interruption:  {interruption}")
+    if plan.swap:
+        out(f"  {_SWAP}")
+    out(f"next: {apply_command}")
+
+
+@command("backup", waits=True)
+@volume_argument
+def volume_backup(settings: Settings, name: str) -> None:
+    """Back up a volume now, together with the other volumes of its tasks.
+
+    The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
+    has a standby, its node makes the backup. With `standby: postgres`, nothing is frozen.
+    """
+    with explaining(f"cannot back up volume {name}"), starting("backup", name):
+        operation = settings.client.back_up_volume(name)
+    note(f"backing up {volumes_named(operation.volumes)} on {operation.target}")
+    wait_for(settings, operation)
+    backed_up = f"backed up {volumes_named(operation.volumes)}"
+    settings.report.done(backed_up)
+    note(f"{backed_up}. next: cube volume history {name}")
+
+
+@command("restore", waits=True)
+@volume_argument
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="Use the newest backup that is not after a time (02:00, '2026-01-31 02:00') or age (2h), "
+    "or the backup with this id. With standby: postgres, restore to that second.",
+)
+@click.option(
+    "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
+)
+@click.option("--node", "node_name", metavar="NODE", default="", help="The node to restore on.")
+@yes_option
+def volume_restore(
+    settings: Settings, name: str, at: str | None, as_name: str, node_name: str, yes: bool
+) -> None:
+    """Restore a volume from its newest backup, and restart its tasks with that data.
+
+    The current data is set aside, not deleted. If the volume's node is down or removed, the volume
+    and its tasks move to another node. With --as, the backup is restored to a new volume, and the
+    existing volume and its tasks are not affected. VOLUME may then also be data that was set aside,
+    such as the old node's data after a failover.
+    """
+    client = settings.client
+    wanted = "" if at is None else parse_at(at, now())
+    snapshot, latest = (wanted, "") if isinstance(wanted, str) else ("", wanted.isoformat())
+    with explaining(f"cannot restore volume {name}"):
+        plan = client.plan_restore(
+            name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
+        )
+        origin = f"from the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
+        if plan.set_aside:
+            origin = f"from the data that was set aside at {utc_time(plan.backup.at)}"
+        elif plan.until is not None:
+            origin = f"as it was at {local_time(plan.until)} ({age(plan.until)} ago)"
+        what = f"{volumes_named(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
+        if consequences := restore_consequences(plan):
+            confirm(f"restore {what}{settings.at_cluster} {origin}", consequences, yes=yes)
+            for line in consequences if yes else ():
+                note(line)
+        # The tasks may not become healthy until their database is restored too.
+        lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
+        with starting("restore", plan.volumes[0] if plan.set_aside else name):
+            operation = client.restore_volume(name, plan)
+    note(f"restoring {what} {origin}")
+    wait_for(settings, operation, () if lost else plan.tasks)
+    settings.report.done(f"restored {what}")
+    if as_name:
+        note(f"restored {what}. next: mount it in a job on {plan.target}")
+    elif lost:
+        note(f"restored {what}; volume {lost[0]} is lost too. next: cube volume restore {lost[0]}")
+    else:
+        note(f"restored {what}. next: cube volume history {plan.volumes[0]}")
+
+
+def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:
+    """Return the sorted names of the lost volumes that the restore does not bring back."""
+    lost = {volume.name for volume in settings.client.volumes() if volume.lost}
+    return sorted(name for name in lost.difference(plan.volumes) if not name.startswith("/"))
+
+
+def restore_consequences(plan: RestorePlan) -> list[str]:
+    """Return the consequences of a restore, for display in the confirmation prompt."""
+    warnings = [f"warning: {warning}" for warning in plan.warnings]
+    if plan.as_name:  # no data is replaced
+        return warnings
+    lines = [f"all writes after {local_time(plan.until or plan.backup.at)} are abandoned"]
+    tasks = ", ".join(plan.tasks)
+    if plan.backup.foreign:
+        lines.append(
+            "warning: this backup is of another volume with the same name, or another owner"
+        )
+    if plan.source_status == "ready":
+        lines.append(f"the present data is set aside on {plan.source}, not deleted")
+    elif plan.source_status != "removed":
+        lines.append(
+            f"{plan.source} is {plan.source_status}; if you wait and it comes back, nothing is lost"
+        )
+    if plan.source_status != "ready" and tasks:
+        source = f"the former {plan.source}" if plan.source_status == "removed" else plan.source
+        lines.append(
+            f"warning: {tasks} may still be running on {source} and accepting writes; "
+            "turn that host off if you can"
+        )
+    if tasks:
+        lines.append(f"{tasks} will restart on {plan.target}")
+    return [*lines, *warnings]
+
+
+@command("undo", waits=True)
+@volume_argument
+@yes_option
+def volume_undo(settings: Settings, name: str, yes: bool) -> None:
+    """Go back to the data that a volume had before its last restore, import or failover.
+
+    The tasks restart on the node that has that data. The current data is set aside in turn, so a
+    second undo brings it back. VOLUME may also name any data that was set aside.
+    """
+    with explaining(f"cannot bring back the earlier data of volume {name}"):
+        plan = settings.client.plan_undo(name)
+        what = f"the earlier data of {volumes_named(plan.volumes)}"
+        confirm(f"go back to {what}{settings.at_cluster}", plan.consequences, yes=yes)
+        for line in plan.consequences if yes else ():
+            note(line)
+        with starting("undo", plan.volumes[0]):
+            operation = settings.client.undo_replacement(plan)
+    wait_for(settings, operation, plan.tasks)
+    settings.report.done(f"brought back {what}")
+    note(f"brought back {what} on {plan.target}. next: cube volume ls")
+
+
+@command("cancel")
+@volume_argument
+def volume_cancel(settings: Settings, name: str) -> None:
+    """Cancel a volume's move, backup, restore, import or failover. Its data is unchanged."""
+    volume, _, node = name.partition("@")
+    running = [
+        operation
+        for operation in settings.client.volume_operations()
+        if operation.is_active and volume in (*operation.volumes, operation.as_name or None)
+        if node in ("", operation.source)
+    ]
+    if not running:
+        what = f"volume {name} is not being moved, backed up or restored"
+        raise CommandError(NOT_FOUND, what, hint="cube volume ls")
+    if len(running) > 1:
+        hints = [f"cube volume cancel {volume}@{operation.source}" for operation in running]
+        what = f"{len(running)} volumes named {volume} are being copied; choose one"
+        raise CommandError(USAGE, what, hint="\n".join(hints))
+    operation = settings.client.cancel_volume_operation(running[0].id)
+    print_json_result(settings, operation)
+    note(
+        f"cancelled the {operation.kind} of {volumes_named(operation.volumes)}. next: cube volume ls"
+    )
+
+
+@command("history")
+@volume_argument
+def volume_history(settings: Settings, name: str) -> None:
+    """List a volume's backups, standby, recent operations, and old copies that were set aside."""
+    with explaining(f"cannot show the history of volume {name}"):
+        history = settings.client.volume_history(name)
+    print_json_result(settings, history)
+    if settings.output == "name":
+        for backup in history.backups:
+            out(backup.snapshot)
+    elif settings.output != "json":
+        caller = settings.client.status().caller
+        _print_history(history, name, may_restore=caller is None or caller.role == "operator")
+        running = (
+            settings.client.volume_operation(one.id) for one in history.operations if one.is_active
+        )
+        if any(operation.awaits_lock for operation in running):
+            note(LOCKED)
+    if (failure := history.repository_failure) is not None:
+        what = f"cannot list the backups of volume {name}"
+        raise CommandError(FAILED, what, failure.why, failure.hint)
+
+
+def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool) -> None:
+    if history.backups:
+        rows = [
+            [
+                backup.snapshot[:SNAPSHOT_CHARS],
+                local_time(backup.at),
+                age(backup.at),
+                format_size(backup.size_bytes) if backup.size_bytes else "–",
+                "of an earlier volume with this name, or another owner" if backup.foreign else "",
+            ]
+            for backup in history.backups
+        ]
+        table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
+    elif history.repository_failure is None:
+        out(f"volume {history.name} has no backups")
+    if (standby := history.standby) is not None and standby.good_until is not None:
+        out()
+        size = format_size(standby.size_bytes)
+        row = [standby.copy_node, utc_time(standby.good_until), age(standby.good_until), size]
+        if standby.in_sync:
+            row[1:3] = "in sync", "–"
+        table(["STANDBY", "GOOD UNTIL", "AGE", "SIZE"], [row])
+    if history.operations:
+        out()
+        rows = [_operation_row(operation) for operation in history.operations]
+        table(["OPERATION", "STARTED", "NODE", "STATE", "DETAIL"], rows, below="DETAIL")
+    for failover in history.failovers:
+        out()
+        seen = "acknowledged" if failover.acknowledged else "not acknowledged"
+        out(
+            f"{utc_time(failover.at)}{'' if failover.lossless else f' ({seen})'}: {failover.summary}"
+        )
+    if history.set_aside:
+        out()
+        rows = [_set_aside_row(copy) for copy in history.set_aside]
+        table(["SET ASIDE", "NODE", "BY", "TIME", "KEPT"], rows)
+    for copy in history.set_aside:
+        if copy.replaced_by == "failover" and not copy.lossless:
+            note(f"to open the writes that were abandoned: {copy.open_command}")
+    if history.backups:
+        lead = "next" if may_restore else "an operator can run"
+        note(f"{lead}: cube volume restore {reference} --at BACKUP")
+    elif history.repository_failure is None:
+        note(f"next: cube volume backup {reference}")
+
+
+def _operation_row(operation: OperationView) -> list[str]:
+    source, target = source_of(operation), operation.target
+    detail = operation.snapshot and f"from {operation.snapshot[:SNAPSHOT_CHARS]}"
+    detail += operation.as_name and f" as {operation.as_name}"
+    return [
+        operation.kind,
+        local_time(operation.started_at),
+        source if source == target or operation.kind == "backup" else f"{source} → {target}",
+        state_of(operation),
+        detail if operation.failure is None else operation.failure.why,
+    ]
+
+
+def _set_aside_row(copy: SetAsideView) -> list[str]:
+    kept = "until you remove it" if copy.expires_at is None else f"for {until(copy.expires_at)}"
+    return [copy.reference, copy.node_name, copy.replaced_by, local_time(copy.at), kept]

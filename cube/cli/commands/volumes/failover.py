@@ -1,0 +1,73 @@
+"""The `cube volume` commands that switch to a standby, and acknowledge the loss."""
+
+from __future__ import annotations
+
+import click
+
+from cube.cli.backup_time import utc_time
+from cube.cli.commands.volumes.data import explaining, volume_argument
+from cube.cli.commands.volumes.progress import starting, wait_for
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command
+from cube.cli.output import age, note, out, print_json_result
+from cube.model.diagnostics.volume_failures import volumes_named
+
+
+@command("failover", waits=True)
+@volume_argument
+@click.option("--dry-run", is_flag=True, help="Show what would be lost, and change nothing.")
+@yes_option
+def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> None:
+    """Restart a volume's tasks on its standby, because its node is down.
+
+    The writes made after the standby's last copy are abandoned, unless it is a PostgreSQL standby
+    that is in sync. The data on the old node is set aside, not deleted. Use `cube volume move` while
+    the node is up, which loses nothing.
+    """
+    client = settings.client
+    with explaining(f"cannot fail over volume {name}"):
+        plan = client.plan_failover(name)
+        what = f"{volumes_named(plan.volumes)} from {plan.source} to {plan.target}"
+        copy = f"the copy of {utc_time(plan.good_until)} ({age(plan.good_until)} ago)"
+        if plan.lossless:
+            copy = "the standby that is in sync"
+        if dry_run:
+            print_json_result(settings, plan)
+            if settings.output != "json":
+                out(f"would fail over {what}, to {copy}")
+                for line in plan.consequences:
+                    out(f"  {line}")
+                out(f"next: cube volume failover {name}")
+            return
+        confirm(f"fail over {what}{settings.at_cluster}", plan.consequences, yes=yes)
+        for line in plan.consequences if yes else ():
+            note(line)
+        with starting("failover", name):
+            operation = client.fail_over_volume(plan)
+    note(f"failing over {what}, to {copy}")
+    wait_for(settings, operation, plan.tasks)
+    settings.report.done(f"failed over {what}")
+    reference = plan.volumes[0] + (f"@{plan.target}" if "@" in name else "")
+    if plan.lossless:
+        note(f"failed over {what}; no acknowledged commit was lost. next: cube volume ls")
+        return
+    note(
+        f"failed over {what}; writes after {utc_time(plan.good_until)} were abandoned, and "
+        f"{plan.source} may still have them. next: cube volume ack {reference}"
+    )
+
+
+@command("ack")
+@volume_argument
+def volume_ack(settings: Settings, name: str) -> None:
+    """Acknowledge the loss of a volume's failover, which ends its warning.
+
+    Until then, the volume does not fail over automatically again. No data is deleted. Use
+    VOLUME@NODE if several nodes have a volume of that name.
+    """
+    with explaining(f"cannot acknowledge the failover of volume {name}"):
+        acknowledged = settings.client.acknowledge_failovers(name)
+    print_json_result(settings, acknowledged)
+    for failover in acknowledged.items:
+        note(f"acknowledged: {failover.summary}")
+    note(f"next: cube volume history {name}")

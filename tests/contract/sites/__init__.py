@@ -1,0 +1,1 @@
+"""Contract tests for sites: the proxy, certificates and DNS providers."""

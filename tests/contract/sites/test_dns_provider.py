@@ -1,0 +1,323 @@
+"""Contract tests for DnsProvider: the fake, a real BIND, and dns-lexicon's module for PowerDNS."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import pytest
+from msgspec.structs import replace
+
+from cube.model.dns import DnsError, DnsFailure, DnsSettings, Record, RecordType, Wildcard
+from cube.sites.adapters.zones.provider import ProcessDnsProvider
+from cube.sites.core.dns_interface import Change, DnsProvider, Listing
+from cube.sites.core.records import RecordPlanner
+from cube.sites.record_loop import RecordLoop
+from tests.fakes.dns_cluster import DnsCluster
+from tests.fakes.dns_provider import FakeDnsProvider
+from tests.support.ports import free_ports
+from tests.support.programs import require
+from tests.support.servers.bind import ZONE, Bind
+from tests.support.servers.powerdns import TOKEN, PowerDns
+from tests.support.virtual_time import VirtualClock
+
+SHOP, WWW, WILD = f"shop.{ZONE}", f"www.{ZONE}", f"*.{ZONE}"
+A1, A2, A3 = (Record(RecordType.A, f"192.0.2.{number}") for number in (1, 2, 3))
+AAAA = Record(RecordType.AAAA, "2001:db8::1")
+ALIAS = Record(RecordType.CNAME, f"old.{ZONE}")
+DYNAMIC, HOSTED = DnsSettings("rfc2136", ZONE, 30), DnsSettings("powerdns", ZONE, 30)
+
+
+@dataclass
+class Rig:
+    provider: DnsProvider
+    settings: DnsSettings
+    add_by_hand: Callable[[str, str, str], None]
+
+    async def read(self, *names: str) -> list[Listing]:
+        found = await self.provider.read(self.settings, names)
+        return [found[name] for name in names]
+
+    async def change(self, *changes: Change) -> list[Listing]:
+        found = await self.provider.change(self.settings, changes)
+        return [found[change.name] for change in changes]
+
+
+def using(credentials: str, timeout_s: float = 120) -> ProcessDnsProvider:
+    return ProcessDnsProvider({"dns/credentials": credentials.encode()}.get, timeout_s)
+
+
+async def failure_of(provider: DnsProvider, settings: DnsSettings) -> DnsFailure | None:
+    return (await provider.read(settings, [settings.zone]))[settings.zone].failure
+
+
+@pytest.fixture
+def bind(tmp_path: Path) -> Iterator[Bind]:
+    require("named")
+    server = Bind(tmp_path)
+    yield server
+    server.close()
+
+
+@pytest.fixture
+def powerdns() -> Iterator[PowerDns]:
+    server = PowerDns()
+    yield server
+    server.close()
+
+
+@pytest.fixture(params=["fake", "bind", "powerdns"])
+def rig(request: pytest.FixtureRequest) -> Rig:
+    if request.param != "fake":
+        server = request.getfixturevalue(request.param)
+        settings = DYNAMIC if request.param == "bind" else HOSTED
+        return Rig(using(server.credentials), settings, server.add)
+    fake = FakeDnsProvider()
+
+    def add(name: str, kind: str, value: str) -> None:
+        fake.records.setdefault(name, set()).add(Record(RecordType(kind), value.strip('."')))
+
+    return Rig(fake, DYNAMIC, add)
+
+
+async def test_change_adds_and_removes_only_the_given_records(rig: Rig) -> None:
+    text = Record(RecordType.TXT, "v=spf1 -all")
+    rig.add_by_hand(ZONE, "TXT", f'"{text.value}"')
+    assert await rig.change(Change(ZONE, (A1, A2, AAAA)), Change(SHOP, (A1,), ttl_s=7)) == [
+        Listing((A1, A2, AAAA, text), 30),
+        Listing((A1,), 7),
+    ]
+    swap = Change(ZONE, (A2, A3), (A1, AAAA))
+    for _ in range(2):
+        assert await rig.change(swap) == [Listing((A2, A3, text), 30)]
+    assert await rig.change(Change(SHOP, remove=(A1,))) == [Listing()]
+
+
+async def test_challenges_of_one_name_are_added_and_removed_separately(rig: Rig) -> None:
+    name, one, two = f"_acme-challenge.{SHOP}", *(Record(RecordType.TXT, t) for t in ("a-B", "c_D"))
+    assert await rig.change(Change(name, (one, two))) == [Listing((one, two))]
+    assert await rig.change(Change(name, remove=(one,))) == [Listing((two,))]
+
+
+@pytest.mark.parametrize("record", [A1, AAAA, ALIAS], ids=str)
+async def test_name_without_records_lists_the_wildcard_that_covers_it(
+    rig: Rig, record: Record
+) -> None:
+    await rig.change(Change(WILD, (record,)))
+    covered = Listing(wildcard=Wildcard(WILD, (record,)))
+    found = await rig.read(WILD, ZONE, SHOP, f"a.{SHOP}", f"*.{SHOP}")
+    assert found == [Listing((record,), 30), Listing(), covered, covered, covered]
+    assert await rig.change(Change(SHOP, (A2,))) == [Listing((A2,), 30)]
+    assert await rig.read(f"a.{SHOP}", WWW) == [Listing(), covered]
+    assert await rig.change(Change(SHOP, remove=(A2,))) == [covered]
+
+
+async def test_closest_wildcard_counts_and_a_challenge_does_not_conceal_it(rig: Rig) -> None:
+    text, inner = Record(RecordType.TXT, "a"), f"*.{WWW}"
+    added = {WILD: A1, inner: A2, f"_acme-challenge.{SHOP}": text, f"mail.{ZONE}": text}
+    await rig.change(*(Change(name, (record,)) for name, record in added.items()))
+    found = [one.wildcard for one in await rig.read(f"a.{WWW}", SHOP, f"mail.{ZONE}")]
+    assert found == [Wildcard(inner, (A2,)), Wildcard(WILD, (A1,)), None]
+
+
+async def test_alias_is_listed_without_its_target_and_can_be_replaced(rig: Rig) -> None:
+    rig.add_by_hand(ALIAS.value, "A", A3.value)
+    rig.add_by_hand(WWW, "CNAME", f"{ALIAS.value}.")
+    assert await rig.read(WWW) == [Listing((ALIAS,), 300)]
+    assert await rig.change(Change(WWW, (A1,), (ALIAS,))) == [Listing((A1,), 30)]
+
+
+async def test_names_outside_the_zone_are_refused_and_do_not_block_others(rig: Rig) -> None:
+    refused = Listing(failure=DnsFailure(DnsError.NO_ZONE))
+    changes = (Change(name, (A1,)) for name in ("example.org", f"not{ZONE}", SHOP))
+    assert await rig.change(*changes) == [refused, refused, Listing((A1,), 30)]
+
+
+async def test_nothing_is_changed_without_a_provider(rig: Rig) -> None:
+    found = await rig.provider.change(replace(rig.settings, provider=""), [Change(SHOP, (A1,))])
+    assert found == {SHOP: Listing(failure=DnsFailure(DnsError.NO_PROVIDER))}
+    assert await rig.read(SHOP) == [Listing()]
+
+
+async def test_unknown_zone_is_reported(rig: Rig) -> None:
+    failure = await failure_of(rig.provider, replace(rig.settings, zone="other.test"))
+    assert failure is not None and failure.error is DnsError.NO_ZONE
+
+
+@pytest.mark.parametrize("rig", ["bind", "powerdns"], indirect=True)
+async def test_delegated_name_is_reported_and_not_written(rig: Rig) -> None:
+    rig.add_by_hand(f"team.{ZONE}", "NS", "ns.example.org.")
+    rig.add_by_hand(WILD, "A", A1.value)
+    failures = [one.failure for one in await rig.read(f"shop.team.{ZONE}", SHOP)]
+    assert failures == [DnsFailure(DnsError.DELEGATED), None]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("key_secret=c2VjcmV0", DnsFailure(DnsError.DENIED, "wrong key_secret")),
+        ("key_name=other", DnsFailure(DnsError.DENIED, "unknown key_name or key_algorithm")),
+        ("key_name=reader", DnsFailure(DnsError.DENIED, "REFUSED")),
+        ("server=127.0.0.1:1", DnsFailure(DnsError.UNREACHABLE)),
+        *(
+            (line, DnsFailure(DnsError.BAD_SECRET, "server, key_name, key_secret, key_algorithm"))
+            for line in ("key_algorithm=rot13", "key_secret=abcde", "server=a:b", "hunter2=x")
+        ),
+    ],
+)
+async def test_wrong_credentials_for_bind_are_explained(
+    bind: Bind, line: str, expected: DnsFailure
+) -> None:
+    assert await failure_of(using(bind.credentials + line), DYNAMIC) == expected
+
+
+async def test_adding_existing_records_again_gives_them_the_new_ttl(bind: Bind) -> None:
+    bind.add(SHOP, "A", A1.value, 3600)
+    await using(bind.credentials).change(DYNAMIC, [Change(SHOP, (A1,))])
+    assert (bind.lookup(SHOP), bind.ttl_s(SHOP)) == ([A1.value], 30)
+
+
+async def test_site_under_a_users_wildcard_gets_records_only_after_a_take_over(bind: Bind) -> None:
+    world, cdn = DnsCluster([A1.value]), A3.value
+    loop = RecordLoop(world, world._propose, using(bind.credentials), VirtualClock())
+    bind.add(WILD, "A", cdn)
+    await loop._step(world.term, RecordPlanner(0))
+    assert bind.lookup(SHOP) == [cdn]
+    world.take_over()
+    await loop._step(world.term, RecordPlanner(0))
+    assert (bind.lookup(SHOP), bind.lookup(WWW)) == ([A1.value], [cdn])
+
+
+async def test_name_in_a_subzone_on_the_same_server_is_reported(tmp_path: Path) -> None:
+    require("named")
+    child = "www CNAME ns.example.test.\nshop A 192.0.2.1"
+    with contextlib.closing(Bind(tmp_path, records="team NS ns", subzone=("team", child))) as bind:
+        rig = Rig(using(bind.credentials), DYNAMIC, bind.add)
+        found = await rig.read(*(f"{label}.team.{ZONE}" for label in ("www", "shop", "new")))
+    assert found == [Listing(failure=DnsFailure(DnsError.DELEGATED))] * 3
+
+
+async def test_change_that_bind_silently_ignores_is_reported(bind: Bind) -> None:
+    bind.add(WWW, "CNAME", "example.org.")
+    found = await using(bind.credentials).change(DYNAMIC, [Change(WWW, (A1,))])
+    assert found[WWW].failure == DnsFailure(DnsError.NOT_APPLIED)
+
+
+_OPTIONS = "auth_token, pdns_server, pdns_server_id, pdns_disable_notify"
+
+
+@pytest.mark.parametrize(
+    ("provider", "line", "expected"),
+    [
+        ("powerdns", "auth_token=hunter2", DnsFailure(DnsError.DENIED, "HTTP 401")),
+        ("powerdns", "pdns_server=http://127.0.0.1:1", DnsFailure(DnsError.UNREACHABLE)),
+        ("powerdns", "hunter2=x", DnsFailure(DnsError.BAD_SECRET, _OPTIONS)),
+        ("powredns", "", DnsFailure(DnsError.UNKNOWN_PROVIDER, "did you mean powerdns?")),
+        ("softlayer", "", DnsFailure(DnsError.NO_LIBRARY, "SoftLayer")),
+        ("localzone", "", DnsFailure(DnsError.UNKNOWN_PROVIDER)),
+    ],
+)
+async def test_wrong_settings_for_hosted_provider_are_explained_without_the_credentials(
+    powerdns: PowerDns,
+    capfd: pytest.CaptureFixture[str],
+    provider: str,
+    line: str,
+    expected: DnsFailure,
+) -> None:
+    settings = replace(HOSTED, provider=provider)
+    assert await failure_of(using(powerdns.credentials + line), settings) == expected
+    assert capfd.readouterr() == ("", "")
+
+
+async def test_hosted_name_has_an_address_after_every_step_of_a_change(powerdns: PowerDns) -> None:
+    powerdns.add(SHOP, "A", A1.value)
+    await using(powerdns.credentials).change(HOSTED, [Change(SHOP, (A2,), (A1,))])
+    steps = [sets[f"{SHOP}.", "A"]["records"] for sets in powerdns.history]
+    assert [sorted(one["content"] for one in step) for step in steps] == [
+        [A1.value, A2.value],
+        [A2.value],
+    ]
+
+
+@pytest.mark.parametrize("fault", ["refused", "ignored"])
+async def test_old_records_stay_if_hosted_provider_does_not_add_the_new_ones(
+    powerdns: PowerDns, fault: str
+) -> None:
+    powerdns.add(SHOP, "AAAA", "2001:DB8:0::1")
+    powerdns.add(WWW, "CNAME", f"{ALIAS.value}.")
+    setattr(powerdns, fault, "A")
+    rig = Rig(using(powerdns.credentials), HOSTED, powerdns.add)
+    changed = await rig.change(Change(SHOP, (A1,), (AAAA,)), Change(WWW, (A1,), (ALIAS,)))
+    assert all(listing.failure for listing in changed)
+    assert [listing.records for listing in await rig.read(SHOP, WWW)] == [(AAAA,), (ALIAS,)]
+
+
+async def test_missing_secret_is_reported() -> None:
+    failure = await failure_of(ProcessDnsProvider(lambda _: None), DYNAMIC)
+    assert failure == DnsFailure(DnsError.NO_SECRET)
+
+
+@pytest.mark.parametrize("end", ["timeout", "cancellation"])
+async def test_call_to_silent_provider_hides_credentials_and_leaves_no_process(end: str) -> None:
+    earlier = set(psutil.Process().children())  # other tests may have left zombies
+
+    def children() -> set[psutil.Process]:
+        return set(psutil.Process().children()) - earlier
+
+    with socket.create_server(("127.0.0.1", *free_ports(1))) as silent:
+        credentials = f"pdns_server=http://127.0.0.1:{silent.getsockname()[1]}\nauth_token={TOKEN}"
+        provider = using(credentials, 0.1 if end == "timeout" else 120)
+        calling = asyncio.create_task(failure_of(provider, HOSTED))
+        if end == "timeout":
+            assert await calling == DnsFailure(DnsError.TIMEOUT)
+        else:
+            silent.setblocking(False)
+            with (await asyncio.get_running_loop().sock_accept(silent))[0]:
+                (child,) = children()
+                assert TOKEN not in repr((child.cmdline(), child.environ()))
+                calling.cancel()
+                await asyncio.wait({calling})
+    assert not children()
+
+
+def test_hosted_providers_find_a_public_suffix_without_the_network_or_files(tmp_path: Path) -> None:
+    script = """
+import sys, tldextract
+from cube.sites.adapters.zones.hosted import DnsSettings, HostedZone
+try:
+    HostedZone(DnsSettings("godaddy", "example.co.uk"), {"unknown": "option"})
+except Exception:
+    pass
+sys.addaudithook(lambda event, _: event.startswith("socket.") and sys.exit(event))
+print(tldextract.extract("shop.example.co.uk").suffix)
+"""
+    home = {"HOME": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", script], env=home, capture_output=True, check=True)
+    assert (done.stdout, list(tmp_path.iterdir())) == (b"co.uk\n", [])
+
+
+@pytest.mark.parametrize("provider", ["namecheap", "namesilo", "plesk", "zonomi"])
+def test_provider_that_speaks_xml_is_refused_without_a_parser(provider: str) -> None:
+    script = f"""
+import sys
+sys.modules["pyexpat"] = None
+from cube.sites.adapters.zones.hosted import DnsSettings, HostedZone, ZoneError
+try:
+    HostedZone(DnsSettings("{provider}", "{ZONE}"), {{"unknown": "option"}})
+except ZoneError as error:
+    print(error.failure.error, error.failure.detail)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert done.stdout == b"no_library pyexpat\n"
+
+
+def test_agent_imports_no_dns_library() -> None:
+    code = "import sys, cube.agent.agent; sys.exit(len({'dns', 'lexicon'} & sys.modules.keys()))"
+    subprocess.run([sys.executable, "-c", code], check=True)

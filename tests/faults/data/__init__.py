@@ -1,0 +1,1 @@
+"""Tests and tools that check the data in volumes while hosts fail."""

@@ -1,0 +1,1 @@
+"""Tests and tools for sites, ports and names on several hosts."""

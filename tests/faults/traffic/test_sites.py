@@ -1,0 +1,601 @@
+"""Tests that external clients reach sites by name through the real proxy on several hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import docker
+import psutil
+import pytest
+
+from cube.model.network.ingress import HEALTH_PATH, INGRESS_JOB
+from tests.faults.cluster import Agent
+from tests.faults.networked import Networked, add_server, networked
+from tests.faults.networks import CLIENTS
+from tests.faults.traffic.draining import Service, start_caller
+from tests.faults.traffic.proxies import IMAGE, UNVERIFIED_TLS, import_proxy
+from tests.support.logins import ANN, BOB, authorization, in_label
+from tests.support.programs import require
+from tests.support.site_certificates import signed
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
+HOST = "shop.example.com"
+
+JOB = """
+name = "shop"
+type = "service"
+[groups.web]
+image = "busybox"
+count = 2
+ingress = ["shop.example.com", "www.example.com/docs"]
+env.TEXT = "{text}"
+command = ["sh", "-c", '''
+  mkdir -p /tmp/w/docs
+  echo $TEXT | tee /tmp/w/docs/index.html >/tmp/w/index.html
+  exec httpd -f -p 80 -h /tmp/w''']
+update.min_healthy = "0s"
+update.order = "start-first"
+ports.http.target = 80
+checks = [{{ name = "up", type = "http", port = "http", interval = "200ms" }}]
+"""
+
+# Both services run Caddy, and answer with what they received. Only the image names port 8080.
+ROUTED = """
+name: routed
+x-service: &service
+  image: exposing:test
+  command: [sh, -c, 'cd /tmp; echo "$$PEM" >pem; echo "$$SITE" >Caddyfile; HOME=/tmp exec caddy run']
+services:
+  plain:
+    <<: *service
+    environment:
+      SITE: |
+        :8080
+        respond "{uri} {header.X-Forwarded-Prefix} {header.X-Tier}"
+    labels:
+      traefik.http.routers.plain.rule: Host(`routed.example.com`) && PathPrefix(`/api`)
+      traefik.http.routers.plain.middlewares: strip,mark
+      traefik.http.middlewares.strip.stripprefix.prefixes: /api
+      traefik.http.middlewares.mark.headers.customrequestheaders.X-Tier: gold
+      traefik.http.middlewares.mark.headers.customresponseheaders.Location: /marked
+  secure:
+    <<: *service
+    environment:
+      PEM: PEM_TEXT
+      SITE: |
+        :8443
+        tls pem pem
+        respond "{scheme} {host}"
+    labels:
+      traefik.http.routers.secure.rule: Host(`routed.example.com`)
+      traefik.http.services.secure.loadbalancer.server.port: 8443
+      traefik.http.services.secure.loadbalancer.server.scheme: https
+"""
+
+WIKI = """
+name: wiki
+services:
+  wiki:
+    image: busybox
+    command: sh -c "httpd -p 9000 -h /etc; exec httpd -f -p 8000 -h /etc"
+    stop_grace_period: 1s
+    expose: ["9000"]
+    x-cube: {ports: {admin: {target: 9000}}, update: {min_healthy: 0s, canaries: 1}}
+    labels:
+      traefik.http.routers.wiki.rule: Host(`wiki.example.com`)
+      traefik.http.services.wiki.loadbalancer.server.port: 8000
+      traefik.http.middlewares.login.basicauth.users: admin:hash
+"""
+
+# `web` answers with its host name, and `api` with the protocol that it was asked in.
+CLUB = """
+name: club
+services:
+  web:
+    image: busybox
+    command: httpd -f -p 80 -h /etc
+    stop_grace_period: 1s
+    x-cube: {update: {min_healthy: 0s}}
+    labels:
+      traefik.http.routers.web.rule: Host(`club.example.com`)
+      traefik.http.routers.web.middlewares: login
+      traefik.http.middlewares.login.basicauth.users: USERS
+      traefik.http.services.web.loadbalancer.server.port: 80
+      traefik.http.services.web.loadbalancer.sticky.cookie: "true"
+  api:
+    image: PROXY_IMAGE
+    command: [sh, -c, 'cd /tmp; echo "$$SITE" >Caddyfile; HOME=/tmp exec caddy run']
+    stop_grace_period: 1s
+    x-cube: {update: {min_healthy: 0s}}
+    environment:
+      SITE: |
+        {
+          servers {
+            protocols h1 h2 h2c
+          }
+        }
+        :50051
+        respond {http.request.proto}
+    labels:
+      traefik.http.routers.api.rule: Host(`grpc.example.com`)
+      traefik.http.routers.api.middlewares: office
+      traefik.http.middlewares.office.ipallowlist.sourcerange: OFFICE, 128.0.0.0/1
+      traefik.http.services.api.loadbalancer.server.port: 50051
+      traefik.http.services.api.loadbalancer.server.scheme: h2c
+"""
+
+DIRECT = """
+name = "direct"
+type = "service"
+groups.web = {{ image = "busybox", count = 0, ingress = "{address}", ports.http.target = 80 }}
+"""
+OFFICE = """
+name: office
+services:
+  web:
+    image: busybox
+    command: httpd -f -p 80 -h /etc
+    init: true
+    expose: [80]
+    x-cube:
+      ingress: office.example.com
+      middlewares: [{allow: [RANGES]}]
+      update: {min_healthy: 1s}
+"""
+
+
+class Site:
+    """An external client that has resolved the site's name to the given agent's host."""
+
+    def __init__(self, cluster: Networked, agent: Agent, host: str = HOST) -> None:
+        self._cluster, self._agent, self._host = cluster, agent, host
+        self.headers: dict[
+            str, str
+        ] = {}  # sent with each request; gets the cookie that a site sets
+
+    def ask(self, path: str = "/", *, tls: bool = True) -> tuple[int, str, str]:
+        """Return the status, body and Location header of a GET request. Raise OSError on failure."""
+        sock = self._connect_tls() if tls else self._cluster.network.dial(self._agent.host, 80, 10)
+        connection = http.client.HTTPConnection(self._host)
+        connection.sock = sock
+        with contextlib.closing(connection):
+            connection.request("GET", path, headers=self.headers)
+            answer = connection.getresponse()
+            if cookie := answer.headers.get("Set-Cookie"):
+                self.headers["Cookie"] = cookie.partition(";")[0]
+            body = answer.read().decode().strip()
+            return answer.status, body, answer.headers.get("Location", "")
+
+    def try_ask(self, path: str = "/") -> tuple[int, str, str] | None:
+        try:
+            return self.ask(path)
+        except (OSError, http.client.HTTPException):
+            return None
+
+    def certificate(self) -> bytes | None:
+        """Return the certificate that the proxy presents, or None if the connection fails.
+
+        Failures are expected, because a proxy drops connections when its configuration changes.
+        """
+        try:
+            with contextlib.closing(self._connect_tls()) as sock:
+                return sock.getpeercert(binary_form=True)
+        except OSError:
+            return None
+
+    def _connect_tls(self) -> ssl.SSLSocket:
+        sock = self._cluster.network.dial(self._agent.host, 443, 10)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return UNVERIFIED_TLS.wrap_socket(sock, server_hostname=self._host)
+
+
+@contextlib.contextmanager
+def background_requests(site: Site) -> Iterator[list[object]]:
+    """Keep requesting the site during the `with` block, and yield a list of the failures."""
+    failures: list[object] = []
+    stopped, count = threading.Event(), [0]
+
+    def ask() -> None:
+        while not stopped.wait(0.02):
+            count[0] += 1
+            try:
+                answer: object = site.ask()
+            except (OSError, http.client.HTTPException) as error:
+                answer = error
+            if not isinstance(answer, tuple) or answer[0] != 200:
+                failures.append(answer)
+
+    threads = [threading.Thread(target=ask) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield failures
+    finally:
+        stopped.set()
+        for thread in threads:
+            thread.join()
+    assert count[0] > 50, "too few requests to tell"
+
+
+class Shop:
+    """A test job that serves a site from two hosts. `text` is the content of the site."""
+
+    def __init__(self, cluster: Networked, directory: Path) -> None:
+        self.cluster = cluster
+        self.directory = directory
+        self.sites = [Site(cluster, agent) for agent in cluster.agents]
+        self.text = ""
+
+    def run(self, text: str) -> str:
+        """Deploy a version that serves `text`, wait until every node serves it, and return stdout."""
+        file = self.directory / "shop.toml"
+        file.write_text(JOB.format(text=text))
+        output = self.cluster.cube("run", str(file))
+        self.text = text
+        self.wait()
+        return output
+
+    def wait(self) -> None:
+        wanted = (200, self.text, "")
+        for site in self.sites:
+            self.cluster.wait_for("it is served", lambda one=site: one.try_ask() == wanted)  # type: ignore[misc]
+
+    def wait_shown(self, certificate: bytes) -> None:
+        for site in self.sites:
+            self.cluster.wait_for(
+                "it has the certificate",
+                lambda one=site: one.certificate() == certificate,  # type: ignore[misc]
+            )
+
+
+def logged(shop: Shop, path: str) -> list[dict[str, Any]]:
+    """Return the logged requests for a path of the shop."""
+    lines = shop.cluster.cube("logs", "shop", "--requests", "--all", "-o", "json").splitlines()
+    return [request for request in map(json.loads, lines) if request["path"] == path]
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    require("caddy")
+    with networked(2) as cluster:
+        for agent in cluster.agents:
+            import_proxy(cluster.network.engine(agent.number))
+        cluster.cube("cluster", "settings", f"ingress_image={IMAGE}")
+        made = Shop(cluster, tmp_path_factory.mktemp("shop"))
+        assert f"https://{HOST}" in made.run("one")
+        # No task was restarted, even though the tasks started before the network existed.
+        assert {task["attempt"] for task in cluster.tasks("proxy") + cluster.tasks("web")} == {1}
+        yield made
+        cluster.check_logs()
+
+
+def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
+    for site in shop.sites:
+        assert site.ask("/x?y=1", tls=False) == (308, "", f"https://{HOST}/x?y=1")
+    docs = Site(shop.cluster, shop.cluster.agents[0], "www.example.com")
+    assert docs.ask("/docs/")[:2] == (200, shop.text)
+    assert docs.ask("/")[:2] == (404, "no such site")
+    assert shop.sites[0].certificate() == shop.sites[1].certificate()
+
+
+def test_requests_to_every_node_are_logged_and_counted(shop: Shop) -> None:
+    for site in shop.sites:
+        assert site.ask("/logged?token=s3cr3t")[0] == 404
+    found = shop.cluster.wait_for("both are logged", lambda: logged(shop, "/logged?")[1:])
+    assert (found[0]["site"], found[0]["status"]) == (HOST, 404)
+    assert sorted(one["node"] for one in logged(shop, "/logged?")) == ["n1", "n2"]
+    agent = shop.cluster.agents[0]
+
+    def client_errors() -> int:
+        return sum(
+            step["statuses"][3] for step in agent.get("/v1/jobs/shop/traffic")["sites"][HOST]
+        )
+
+    shop.cluster.wait_for("both are counted", lambda: client_errors() >= 2)
+    sample = f'cube_site_requests_total{{code="4xx",job="shop",site="{HOST}"}}'
+    assert sample in agent.read("/metrics").decode()
+
+
+def test_site_answers_over_ipv6(shop: Shop) -> None:
+    options = ("-sSk", "--noproxy", "*", "--resolve", f"{HOST}:443:[::1]")
+    assert shop.cluster.run(1, "curl", *options, f"https://{HOST}/").strip() == shop.text
+
+
+def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: Shop) -> None:
+    cluster, host = shop.cluster, "routed.example.com"
+    for agent in cluster.agents:
+        engine = docker.APIClient(base_url=cluster.network.engine(agent.number))
+        with contextlib.closing(engine):
+            made = engine.create_container(IMAGE, "true", ports=[8080, 9090])
+            engine.commit(made["Id"], "exposing", "test")
+            engine.remove_container(made["Id"])
+    file = shop.directory / "compose.yaml"
+    file.write_text(ROUTED.replace("PEM_TEXT", json.dumps(signed(host).decode())))
+    assert f"https://{host}/api" in cluster.cube("run", str(file))
+    wanted = [(200, "/a?b /api gold", "/marked"), (200, f"https {host}", "")]
+    sites = [Site(cluster, agent, host) for agent in cluster.agents]
+    cluster.wait_for(
+        "every node serves both routes",
+        lambda: all([site.try_ask("/api/a?b"), site.try_ask()] == wanted for site in sites),
+    )
+    cluster.cube("rm", "--yes", "routed")
+
+
+@pytest.mark.promise("P1")
+def test_stranger_reaches_only_what_the_file_exposes_while_a_login_is_added(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "wiki.yaml"
+    sites = [Site(cluster, agent, "wiki.example.com") for agent in cluster.agents]
+
+    def statuses() -> set[int]:
+        return {(site.try_ask("/passwd") or (0,))[0] for site in sites}
+
+    def open_targets() -> set[int]:
+        found = set()
+        for port in [port for task in cluster.tasks("wiki") for port in task["ports"].values()]:
+            for agent in cluster.agents:
+                with (
+                    contextlib.suppress(OSError),
+                    cluster.network.dial(agent.host, port["host"], 2),
+                ):
+                    found.add(port["target"])
+        return found
+
+    file.write_text(WIKI)
+    cluster.cube("run", str(file))
+    cluster.wait_for("the site is served", lambda: statuses() == {200})
+    assert open_targets() == set()
+    # The old task keeps running beside the canary, which alone may answer at the new port.
+    login = "      traefik.http.routers.wiki.middlewares: login\n"
+    file.write_text(f'{WIKI}{login}    ports: ["9000"]\n')
+    cluster.cube("run", "--detach", str(file))
+    cluster.wait_for("the site is closed", lambda: 200 not in statuses())
+    cluster.wait_for("the canary answers", open_targets)
+    assert ({task["version"] for task in cluster.tasks("wiki")}, open_targets()) == ({1, 2}, {9000})
+    cluster.cube("rm", "--yes", "wiki")
+
+
+@pytest.mark.promise("P1")
+def test_traefik_login_allow_list_h2c_and_sticky_cookie_work_on_every_node(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "club.yaml"
+    with cluster.network.dial(cluster.agents[0].host, 443, 10) as sock:
+        office = sock.getsockname()[0]
+    text = CLUB.replace("USERS", in_label(ANN)).replace("OFFICE", office)
+    file.write_text(text.replace("PROXY_IMAGE", IMAGE))
+    cluster.cube("run", str(file))
+    club, grpc = (
+        [Site(cluster, agent, f"{name}.example.com") for agent in cluster.agents]
+        for name in ("club", "grpc")
+    )
+
+    def wait_for_status(status: int) -> None:
+        cluster.wait_for(
+            f"every node answers {status}",
+            lambda: all((site.try_ask("/hostname") or (0,))[0] == status for site in club),
+        )
+
+    def task_of(headers: dict[str, str], site: Site) -> str:
+        site.headers = headers
+        return (site.try_ask("/hostname") or (0, ""))[1]
+
+    wait_for_status(401)
+    cluster.wait_for("h2c is used", lambda: all(s.try_ask() == (200, "HTTP/2.0", "") for s in grpc))
+    # The host's own IPv6 client, like its IPv4 one, is not in the allow list.
+    options = ("-sSk", "--noproxy", "*", "--resolve", "grpc.example.com:443:[::1]")
+    assert cluster.run(1, "curl", *options, "https://grpc.example.com/").strip() == "forbidden"
+
+    early = club[0].headers = club[1].headers = authorization("ann")
+    wait_for_status(200)
+    first = task_of(early, club[0])
+    cluster.cube("scale", "club/web=3")
+    visitors: dict[str, dict[str, str]] = {}
+
+    def reaches_all_tasks(site: Site) -> bool:
+        arrivals = [(task_of(new := authorization("ann"), site), new) for _ in range(12)]
+        visitors.update(found := {task: headers for task, headers in arrivals if task})
+        return len(found) == 3
+
+    cluster.wait_for("all tasks get visitors", lambda: all(map(reaches_all_tasks, club)))
+    for task, headers in (*visitors.items(), (first, early)):
+        assert {task_of(headers, site) for site in club * 5} == {task}
+
+    users = shop.directory / "users"
+    users.write_text(BOB)
+    cluster.cube("secret", "set", "club.login.users", str(users))
+    wait_for_status(401)
+    early |= authorization("bob")
+    assert {task_of(early, site) for site in club} == {first}
+    cluster.cube("rm", "--yes", "club")
+
+
+def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(shop: Shop) -> None:
+    cluster, drained = shop.cluster, shop.cluster.agents[1]
+
+    def from_balancer(agent: Agent, path: str) -> tuple[int, str] | None:
+        with contextlib.closing(http.client.HTTPConnection(HOST)) as connection:
+            try:
+                connection.sock = cluster.network.dial(agent.host, 80, 10)
+                connection.request("GET", path, headers={"X-Forwarded-Proto": "https"})
+                answer = connection.getresponse()
+                return answer.status, answer.read().decode().strip()
+            except (OSError, http.client.HTTPException):
+                return None
+
+    def wait_for_check(*wanted: tuple[int, str]) -> None:
+        cluster.wait_for(
+            f"the checks say {wanted}",
+            lambda: tuple(from_balancer(one, HEALTH_PATH) for one in cluster.agents) == wanted,
+        )
+
+    ok, served = (200, "ok"), (200, shop.text)
+    wait_for_check(ok, ok)
+    assert from_balancer(drained, "/") == (308, "")
+    cluster.cube("cluster", "settings", f"ingress_trusted_proxies={CLIENTS}")
+    # An address is a name that leads to this node without a name server.
+    file = shop.directory / "direct.toml"
+    file.write_text(DIRECT.format(address=drained.host))
+    cluster.cube("run", "--detach", str(file))
+    cluster.wait_for("the balancer is served", lambda: from_balancer(drained, "/") == served)
+    cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1h", "n2")
+    try:
+        wait_for_check(ok, (503, "this node is out of service"))
+        problem = f"{drained.host} leads to a node that is out of service: n2"
+        cluster.wait_for("it is reported", lambda: problem in cluster.cube("status"))
+        cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1s", "n2")
+        wait_for_check(ok, (503, "this node has no healthy proxy"))
+        cluster.wait_for("it forwards", lambda: from_balancer(drained, "/") == served)
+    finally:
+        cluster.cube("node", "undrain", "n2")
+        cluster.cube("rm", "--yes", "direct")
+        cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
+    wait_for_check(ok, ok)
+    cluster.wait_for(
+        "the proxies have reloaded",
+        lambda: all(from_balancer(one, "/") == (308, "") for one in cluster.agents),
+    )
+
+
+def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
+    with background_requests(shop.sites[0]) as failures:
+        shop.run("two")
+        shop.cluster.cube("restart", INGRESS_JOB)
+    assert failures == []
+
+
+def test_slow_requests_finish_before_a_server_that_exits_at_once_is_replaced(shop: Shop) -> None:
+    require("cc")
+    cluster = shop.cluster
+    for agent in cluster.agents:
+        add_server(cluster.network.engine(agent.number))
+    service = Service(cluster, shop.directory, start_caller(cluster, shop.directory), 0)
+    service.deploy()
+    service.wait_until_served()
+    service.roll_out(slow_s=8)
+    for job in (service.name, "caller"):
+        cluster.cube("rm", "--yes", job)
+    assert service.tally.failures == []
+    assert sum(count for kind, count in service.tally.answered.items() if "slow" in kind) == 6
+
+
+def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Shop) -> None:
+    require("cc")
+    cluster = shop.cluster
+    for agent in cluster.agents:
+        add_server(cluster.network.engine(agent.number))
+    service = Service(cluster, shop.directory, start_caller(cluster, shop.directory), 1, boot_s=3)
+    service.deploy()
+    service.wait_until_served()
+    service.roll_out(slow_s=0)
+    for job in (service.name, "caller"):
+        cluster.cube("rm", "--yes", job)
+    assert service.tally.failures == []
+
+
+def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
+    shop: Shop,
+) -> None:
+    before = shop.sites[0].certificate()
+    assert before is not None
+    for _ in range(2):
+        pem = shop.directory / "shop.pem"
+        pem.write_bytes(signed(HOST))
+        shop.cluster.cube("secret", "set", f"cert/{HOST}", str(pem))
+        shop.wait_shown(ssl.PEM_cert_to_DER_cert(pem.read_text().partition("-----BEGIN PRIV")[0]))
+    assert f"from secret cert/{HOST}" in shop.cluster.cube("service", "ls")
+    shop.cluster.cube("secret", "rm", "--yes", f"cert/{HOST}")
+    shop.wait_shown(before)
+
+
+def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: Shop) -> None:
+    agent, site = shop.cluster.agents[1], shop.sites[1]
+    before = site.certificate()
+    agent.kill()
+    assert site.ask()[:2] == (200, shop.text)
+    assert site.ask("/meanwhile")[0] == 404
+    engine = docker.APIClient(base_url=shop.cluster.network.engine(agent.number))
+    with contextlib.closing(engine):
+        [proxy] = [one for one in engine.containers() if one["Image"].endswith(IMAGE)]
+        engine.restart(proxy["Id"])
+    shop.wait()
+    assert site.certificate() == before
+    shop.cluster.start(agent)
+    shop.cluster.wait_ready(agent)
+    shop.wait()
+    assert site.ask("/afterwards")[0] == 404
+    shop.cluster.wait_for("the agent has caught up", lambda: logged(shop, "/afterwards"))
+    assert len(logged(shop, "/meanwhile")) == 1
+
+
+def test_proxy_that_hangs_is_restarted(shop: Shop) -> None:
+    engine = docker.APIClient(base_url=shop.cluster.network.engine(2))
+    with contextlib.closing(engine):
+        [proxy] = [one for one in engine.containers() if INGRESS_JOB in one["Labels"].values()]
+        init = psutil.Process(engine.inspect_container(proxy["Id"])["State"]["Pid"])
+    for process in init.children():
+        process.suspend()
+    assert shop.sites[1].try_ask() is None
+    shop.wait()
+
+
+@pytest.mark.promise("P2")
+def test_container_does_not_pass_for_a_machine_of_its_hosts_lan(shop: Shop) -> None:
+    cluster, file = shop.cluster, shop.directory / "office.yaml"
+    with cluster.network.dial(cluster.agents[0].host, 443, 10) as sock:
+        office = sock.getsockname()[0]
+    lan = f"{cluster.agents[0].host.rpartition('.')[0]}.0/24"
+    file.write_text(OFFICE.replace("RANGES", f"{lan}, {office}"))
+    cluster.cube("cluster", "settings", f"ingress_trusted_proxies={lan}")
+    cluster.cube("run", str(file))
+    sites = [Site(cluster, agent, "office.example.com") for agent in cluster.agents]
+    cluster.wait_for(
+        "it is served", lambda: all((s.try_ask("/passwd") or (0,))[0] == 200 for s in sites)
+    )
+    try:
+        # Containers reach the other host from their own host's address, as this client does.
+        other = f"office.example.com:443:{cluster.agents[1].host}"
+        curl = (
+            "curl",
+            "-sSk",
+            "--noproxy",
+            "*",
+            "--resolve",
+            other,
+            "https://office.example.com/passwd",
+        )
+        for headers in ((), ("-H", f"X-Forwarded-For: {office}")):
+            assert cluster.run(1, *curl, *headers).strip() == "forbidden"
+    finally:
+        cluster.cube("rm", "--yes", "office")
+        cluster.cube("cluster", "settings", "ingress_trusted_proxies=")
+    shop.wait()
+
+
+def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:
+    cluster = shop.cluster
+    cluster.cube("stop", INGRESS_JOB)
+    assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
+    # Once no job needs the port, other programs can bind it.
+    cluster.cube("rm", "--yes", "shop")
+    cluster.cube("rm", "--yes", INGRESS_JOB)
+    listen = f"import socket; s = socket.create_server(('{cluster.agents[1].host}', 80)); input()"
+    taking = cluster.network.wrap(2, [sys.executable, "-c", listen])
+    cluster.wait_for("port 80 is free", lambda: not cluster.tasks("proxy"))
+    with subprocess.Popen(taking, stdin=subprocess.PIPE) as other:
+        try:
+            shop.sites.pop()
+            shop.run("three")
+            cluster.wait_for(
+                "it is told",
+                lambda: "on n2 another program has port 80" in cluster.cube("why", "shop"),
+            )
+        finally:
+            other.kill()

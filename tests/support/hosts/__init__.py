@@ -1,0 +1,1 @@
+"""Simulated hosts with an operating system of their own."""

@@ -1,0 +1,1 @@
+"""Real third-party servers that tests run on this machine."""
