@@ -22,7 +22,7 @@ import pytest
 from cube.api.handlers.storage import archives
 from cube.api.routes import ROUTES
 from cube.api.security.auth import Role
-from cube.cli.commands.volumes import archives
+from cube.cli.commands.volumes import archives as volume_archives
 from cube.cli.files.tar_streams import read_archive
 from cube.model import commands as c
 from cube.model.diagnostics.volume_backups import backup_warnings
@@ -193,9 +193,9 @@ def test_progress_bar_measures_a_compressed_file_by_its_own_size(
 ) -> None:
     file.write_bytes(gzip.compress(bytes(len(ARCHIVE))))
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    monkeypatch.setattr(archives, "REDRAW_S", 0)
+    monkeypatch.setattr(volume_archives, "REDRAW_S", 0)
     size_bytes = file.stat().st_size
-    list(archives.with_progress(read_archive(str(file)), size_bytes))
+    list(volume_archives.with_progress(read_archive(str(file)), size_bytes))
     *_, last, cleared = capsys.readouterr().err.split("\r")
     assert (last.endswith(f"=] {size_bytes} B of {size_bytes} B\x1b[K"), cleared) == (
         True,
