@@ -7,64 +7,125 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from cube.cli.context import GLOBAL_OPTIONS, GroupWithExamples, Settings
 from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, print_error
 
-# Maps each command name to (module in cube.cli.commands, summary), in the order shown by --help.
-# The command is the module attribute with the same name as the command, unless the entry has the
-# form `module:attribute`.
-COMMANDS: dict[str, tuple[str, str]] = {
-    "agent": ("agent", "Run this host's agent."),
-    "host": ("hosts.host", "Set up, upgrade and reboot hosts over SSH."),
-    "dev": ("dev", "Start a temporary cluster on this machine."),
-    "run": ("jobs.run:run_command", "Submit a job and wait until it is healthy."),
-    "update": ("jobs.update", "Change the image, variables or resources of a job."),
-    "plan": ("jobs.plan", "Show what a job file, a drain or a loss would change."),
-    "status": ("status", "Show the cluster, or one job."),
-    "ps": ("tasks.ps", "List tasks, and where they run."),
-    "logs": ("tasks.logs", "Print the output of tasks."),
-    "exec": ("tasks.exec:exec_command", "Run a command in a task."),
-    "cp": ("tasks.cp", "Copy files out of a task or into it."),
-    "port-forward": ("tasks.port_forward:port_forward", "Reach a task's port from this machine."),
-    "top": ("tasks.top", "Show what nodes and tasks use, live."),
-    "why": ("tasks.why", "Explain why a job or task is not running."),
-    "scale": ("jobs.job", "Change how many tasks a group has."),
-    "restart": ("jobs.deployment", "Replace all tasks of a job, one after the other."),
-    "rollback": ("jobs.deployment", "Go back to an older version of a job."),
-    "deployment": ("jobs.deployment", "Rollouts: ls, show, watch, promote, pause, resume, fail."),
-    "stop": ("jobs.job", "Stop a job (it keeps its spec) or one task."),
-    "start": ("jobs.job", "Start a stopped job again."),
-    "rm": ("jobs.job", "Stop a job and remove it."),
-    "node": ("nodes.node", "Nodes: ls, show, drain, undrain, cordon, uncordon, label, gc, rm."),
-    "job": ("jobs.job", "Jobs: ls, show, runs, trigger, validate, versions, init, convert."),
-    "rebalance": ("jobs.rebalance", "Move tasks to better nodes."),
-    "task": ("tasks.task", "Tasks: show, restart, stop, signal."),
-    "service": ("service", "Services: ls, resolve."),
-    "dns": ("dns", "DNS records of sites: ls, take-over."),
-    "events": ("events", "Show recent events; with -f, follow new ones."),
-    "notify": ("notify", "Messages about problems: add, ls, test, rm."),
-    "raft": ("cluster.raft", "The replicated log: members, transfer, snapshot."),
-    "secret": ("secret_and_config", "Secrets of jobs: set, ls, show, rm."),
-    "config": ("secret_and_config", "Configs of jobs: set, ls, show, versions, rm."),
-    "app": ("app", "Applications: ls, grant, revoke, assign, release."),
-    "token": ("token", "Tokens for the API: create, ls, rm."),
-    "cluster": (
-        "cluster.cluster",
-        "The cluster as a whole: settings, join-token, rotate-ca, recover, restore.",
-    ),
-    "login": ("login", "Use a cluster from this machine."),
-    "context": ("context", "Clusters of `cube login`: ls, use, rm, show."),
-    "volume": ("volumes.volume", "Named volumes: ls, move, backup, restore, rm."),
-    "image": ("image", "Images that the cluster has itself: push, ls, show, rm."),
-    "ui": ("ui", "Open the dashboard in a browser, signed in."),
-    "debug": ("debug", "Collect state and logs for a bug report: bundle."),
-    "version": ("version", "Print the release of this program."),
-    "completion": ("completion", "Shell completion: bash, zsh, fish."),
+
+class Entry(NamedTuple):
+    """A command's location and its text in `cube --help`.
+
+    `module` is in cube.cli.commands. The command is its attribute with the same name as the
+    command, unless it has the form `module:attribute`. `subcommands` are separated by commas.
+    """
+
+    module: str
+    summary: str
+    subcommands: str = ""
+
+
+# The sections of `cube --help`. In each, the most used commands come first.
+SECTIONS: dict[str, dict[str, Entry]] = {
+    "Deploy": {
+        "run": Entry("jobs.run:run_command", "Deploy a compose file, a job file or an image."),
+        "plan": Entry("jobs.plan", "Preview a deploy, a drain or the loss of a node."),
+        "update": Entry("jobs.update", "Change a job's image, variables or resources."),
+        "scale": Entry("jobs.job", "Change the number of tasks in a group."),
+        "restart": Entry("jobs.deployment", "Replace all tasks of a job in a rolling update."),
+        "rollback": Entry("jobs.deployment", "Return to an earlier version of a job."),
+        "stop": Entry("jobs.job", "Stop a job without removing it, or stop one task."),
+        "start": Entry("jobs.job", "Start a stopped job."),
+        "rm": Entry("jobs.job", "Stop a job and remove it."),
+        "job": Entry(
+            "jobs.job",
+            "Manage jobs and job files",
+            "ls, show, versions, validate, init, convert, runs, trigger",
+        ),
+        "task": Entry(
+            "tasks.task",
+            "Run one-off commands and manage single tasks",
+            "run, show, restart, stop, signal",
+        ),
+        "deployment": Entry(
+            "jobs.deployment",
+            "Follow and control rollouts",
+            "ls, show, watch, promote, pause, resume, fail",
+        ),
+        "image": Entry("image", "Manage the images stored in the cluster", "push, ls, show, rm"),
+    },
+    "Inspect": {
+        "status": Entry("status", "Show the status of the cluster or of one job."),
+        "ps": Entry("tasks.ps", "List tasks and the nodes that they run on."),
+        "logs": Entry("tasks.logs", "Print the output of tasks."),
+        "why": Entry("tasks.why", "Explain why a job or task is not running."),
+        "exec": Entry("tasks.exec:exec_command", "Run a command in a running task."),
+        "ui": Entry("ui", "Open the dashboard in a browser."),
+        "top": Entry("tasks.top", "Show the live resource usage of nodes and tasks."),
+        "events": Entry("events", "Show recent events, or follow new ones."),
+        "port-forward": Entry("tasks.port_forward:port_forward", "Forward a local port to a task."),
+        "service": Entry("service", "Show the names and addresses of services", "ls, resolve"),
+        "notify": Entry("notify", "Send notifications about problems", "add, ls, test, rm"),
+    },
+    "Data": {
+        "volume": Entry(
+            "volumes.volume",
+            "Back up, restore and move volumes",
+            "ls, history, backup, restore, move, failover, import, export, undo, cancel, ack, "
+            "recover, rm",
+        ),
+        "secret": Entry(
+            "secret_and_config", "Manage passwords and keys for jobs", "set, ls, show, rm"
+        ),
+        "config": Entry(
+            "secret_and_config",
+            "Manage configuration files for jobs",
+            "set, ls, show, versions, rm",
+        ),
+        "cp": Entry("tasks.cp", "Copy files to or from a task."),
+    },
+    "Cluster": {
+        "host": Entry("hosts.host", "Set up and maintain hosts over SSH", "add, upgrade, reboot"),
+        "node": Entry(
+            "nodes.node",
+            "Manage the cluster's nodes",
+            "ls, show, drain, undrain, cordon, uncordon, label, gc, rm",
+        ),
+        "dev": Entry("dev", "Start a temporary cluster on this machine."),
+        "cluster": Entry(
+            "cluster.cluster",
+            "Configure, secure and recover the cluster",
+            "settings, join-token, join-token ls, join-token rm, new-secret, rotate-keys, "
+            "rotate-ca, recover, restore",
+        ),
+        "agent": Entry(
+            "agent", "Run this host's agent, or manage its service", "install, uninstall"
+        ),
+        "dns": Entry("dns", "Manage the DNS records of sites", "ls, take-over"),
+        "rebalance": Entry("jobs.rebalance", "Move tasks to better nodes."),
+        "raft": Entry(
+            "cluster.raft",
+            "Manage the replicated log",
+            "members, transfer, snapshot save, snapshot inspect, snapshot restore",
+        ),
+    },
+    "Access": {
+        "login": Entry("login", "Log in to a cluster from this machine."),
+        "context": Entry("context", "Switch between saved clusters", "ls, use, show, rm"),
+        "token": Entry("token", "Manage API tokens", "create, ls, rm"),
+        "app": Entry(
+            "app", "Control what each application may use", "ls, grant, revoke, assign, release"
+        ),
+    },
+    "Other": {
+        "version": Entry("version", "Print Cube's version."),
+        "completion": Entry("completion", "Print a completion script for bash, zsh or fish."),
+        "debug": Entry("debug", "Collect data for a bug report", "bundle"),
+    },
 }
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 _CANNOT_WRITE = (errno.ENOSPC, errno.EIO, errno.EBADF)
 MOVED = {
     "manager": "Cube has one process, the same on every host: cube agent",
@@ -95,7 +156,7 @@ class Root(GroupWithExamples):
         found = COMMANDS.get(cmd_name)
         if found is None:
             return None
-        module, _, attribute = found[0].partition(":")
+        module, _, attribute = found.module.partition(":")
         loaded = getattr(
             importlib.import_module(f"cube.cli.commands.{module}"), attribute or cmd_name
         )
@@ -129,8 +190,36 @@ class Root(GroupWithExamples):
         return command.get_help(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, sentence) for name, (_, sentence) in COMMANDS.items()])
+        name_width = max(map(len, COMMANDS)) + 2
+        for title, section in SECTIONS.items():
+            with formatter.section(title):
+                indent = " " * formatter.current_indent
+                for name, entry in section.items():
+                    first, *rest = _describe(entry, formatter.width - len(indent) - name_width)
+                    formatter.write(f"{indent}{name:{name_width}}{first}\n")
+                    for line in rest:
+                        formatter.write(f"{indent}{'':{name_width}}  {line}\n")
+        formatter.write_paragraph()
+        formatter.write_text("Run `cube COMMAND --help` for a command's options and examples.")
+
+
+def _describe(entry: Entry, width: int) -> list[str]:
+    """Return the lines of a command's description, allowing for an indent after the first.
+
+    click's own wrapping would split names such as `rotate-ca` and `snapshot save`.
+    """
+    if not entry.subcommands:
+        return [entry.summary]
+    heading = f"{entry.summary}:"
+    if len(line := f"{heading} {entry.subcommands}") <= width:
+        return [line]
+    lines: list[str] = []
+    for name in entry.subcommands.replace(", ", ",\n").splitlines():
+        if lines and len(f"  {lines[-1]} {name}") <= width:
+            lines[-1] += f" {name}"
+        else:
+            lines.append(name)
+    return [heading, *lines]
 
 
 @click.pass_context
@@ -155,7 +244,7 @@ def make_root() -> Root:
             is_eager=True,
             expose_value=False,
             callback=_version,
-            help="Print the release of this program.",
+            help="Print Cube's version.",
         )
     )
     return root

@@ -123,7 +123,8 @@ def _option(command: click.Command, name: str) -> click.Option | None:
 def _options(command: click.Command) -> Candidates:
     """Return a command's visible options by their long names, with their help texts."""
     known = [item for item in command.params if isinstance(item, click.Option) and not item.hidden]
-    return [(max(item.opts, key=len), item.help or "") for item in known] + [("--help", "")]
+    names = [(name, item.help or "") for item in known for name in item.opts]
+    return [(name, text) for name, text in names if name.startswith("--")] + [("--help", "")]
 
 
 def _values(typed: PartialCommand, word: str) -> Answer:
@@ -143,7 +144,7 @@ def _values(typed: PartialCommand, word: str) -> Answer:
 def _commands(group: click.Group) -> Candidates:
     ctx = click.Context(group)
     if group.name == "cube":
-        return [(name, sentence) for name, (_, sentence) in COMMANDS.items()]
+        return [(name, entry.summary) for name, entry in COMMANDS.items()]
     found = [(name, group.get_command(ctx, name)) for name in group.list_commands(ctx)]
     return [(name, item.get_short_help_str(80)) for name, item in found if item is not None]
 

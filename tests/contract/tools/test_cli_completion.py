@@ -39,6 +39,8 @@ def test_commands_and_options_are_completed_without_a_cluster() -> None:
         ("help node dr", "names", {"drain"}),
         ("ps --no", "names", {"--node", "--no-color"}),
         ("ps -o ", "names", {"json", "wide"}),
+        ("rebalance --p", "names", {"--plan"}),
+        ("rebalance --d", "names", {"--dry-run"}),
         ("ps --output=js", "names", {"--output=json"}),
         ("ps --cacert ", "files", set()),
         ("run ", "files", set()),

@@ -10,7 +10,7 @@ from cube.model.units import plural
 
 
 @command("rebalance")
-@click.option("--plan", is_flag=True, help="Only show which tasks would move.")
+@click.option("--plan", "--dry-run", is_flag=True, help="Only show which tasks would move.")
 def rebalance(settings: Settings, plan: bool) -> None:
     """Move tasks to better nodes, a few at a time. Each new task starts before its old one stops."""
     client = settings.client

@@ -39,7 +39,9 @@ EXAMPLES = (
 @click.option("--count", "--replicas", type=int, metavar="N", help="Number of tasks.")
 @click.option("--min", "min_", type=int, metavar="N", help="Fewest tasks, if autoscaled.")
 @click.option("--max", "max_", type=int, metavar="N", help="Most tasks, if autoscaled.")
-@click.option("--plan", is_flag=True, help="Show what would change, and change nothing.")
+@click.option(
+    "--plan", "--dry-run", is_flag=True, help="Show what would change, and change nothing."
+)
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
 @click.pass_context

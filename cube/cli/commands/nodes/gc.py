@@ -19,7 +19,10 @@ ID_CHARS = 12  # length of the id shown for an unnamed image, as in Docker
 @command("gc")
 @click.argument("name", required=False, metavar="[NODE]")
 @click.option(
-    "--plan", is_flag=True, help="Only show what would be removed, and what would be kept and why."
+    "--plan",
+    "--dry-run",
+    is_flag=True,
+    help="Only show what would be removed, and what would be kept and why.",
 )
 def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
     """Remove unused images that Cube pulled and leftovers from old tasks, on one node or all."""
