@@ -1,0 +1,1 @@
+"""Helpers for asyncio that import nothing else from Cube. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""The drivers, which run tasks as containers or as processes. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""A pure implementation of the SWIM protocol, which detects failed nodes. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""Connect tasks across hosts, with service addresses, ports and DNS names. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""Notify operators when a problem begins and when it ends. See DESIGN.md."""

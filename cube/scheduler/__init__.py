@@ -1,0 +1,1 @@
+"""Decide which tasks to start and stop, and on which nodes. See DESIGN.md."""

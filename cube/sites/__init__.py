@@ -1,0 +1,1 @@
+"""Route host names to jobs, and maintain their certificates and DNS records. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""Start this node's tasks, keep them running, and report their status. See DESIGN.md."""

@@ -6,6 +6,7 @@ import ast
 import functools
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -30,6 +31,7 @@ FUNCTION_LINES_MAX = 70
 # test functions may be longer, because tables and builders add length but are easy to read
 TEST_FUNCTION_LINES_MAX = 90
 DESIGN_WORDS_MAX = 700  # about one page of text
+TEST_FOLDER_FILES_MAX = 40
 
 # A function whose name has at least this many words is considered self-explanatory and needs no
 # docstring.
@@ -187,6 +189,22 @@ def test_no_file_contains_a_path_from_a_developers_machine() -> None:
         if workplace.search(line)
     ]
     assert not found, f"make the path relative to the project, or an argument: {found}"
+
+
+def test_every_package_states_its_purpose_in_one_line() -> None:
+    found = [
+        shown(path)
+        for path in PRODUCT
+        if path.name == "__init__.py"
+        and not (ast.get_docstring(tree_of(path)) or "").partition("\n")[0].endswith(".")
+    ]
+    assert not found, f"begin these with a line that says what the package is for: {found}"
+
+
+def test_test_folders_stay_within_the_file_limit() -> None:
+    counts = Counter(shown(path.parent) for path in FILES if path.is_relative_to(ROOT / "tests"))
+    large = {folder: count for folder, count in counts.items() if count > TEST_FOLDER_FILES_MAX}
+    assert not large, f"split these folders, which exceed {TEST_FOLDER_FILES_MAX} files: {large}"
 
 
 def test_every_package_has_a_design_page_that_ends_with_a_decisions_section() -> None:

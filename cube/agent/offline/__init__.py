@@ -1,0 +1,1 @@
+"""Clean up, recover or restore a node while its agent is not running."""

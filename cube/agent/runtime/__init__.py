@@ -1,0 +1,1 @@
+"""Support for the agent's process: logging, reloading, fatal errors and the watchdog."""

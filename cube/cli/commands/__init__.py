@@ -1,3 +1,1 @@
-"""The CLI's commands, with one module per command. Helper modules are next to the command that uses
-them.
-"""
+"""The CLI's commands, and the helper modules that they use."""

@@ -1,0 +1,1 @@
+"""Store image blobs on disk, and transfer them between nodes."""

@@ -1,0 +1,1 @@
+"""Pure logic that decides where blobs are stored and which images are removed."""

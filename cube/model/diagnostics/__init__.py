@@ -1,0 +1,1 @@
+"""Codes and types that describe failures, warnings and forecasts."""

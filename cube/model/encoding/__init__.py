@@ -1,0 +1,1 @@
+"""The formats in which model values are sent, saved and compared."""

@@ -1,0 +1,1 @@
+"""Image references, manifests, layers and platforms."""

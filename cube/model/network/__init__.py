@@ -1,0 +1,1 @@
+"""Types and rules for addresses, service names, sites and certificates."""

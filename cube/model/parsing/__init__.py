@@ -1,0 +1,1 @@
+"""Parse and validate TOML, JSON, addresses, signals and patterns."""

@@ -1,0 +1,1 @@
+"""Types and rules for tokens, keys, applications, privileges and auditing."""

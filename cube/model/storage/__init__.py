@@ -1,0 +1,1 @@
+"""Types and rules for volumes, backups, standbys, secrets and configs."""

@@ -1,0 +1,1 @@
+"""Configure the kernel's network, and serve DNS to tasks."""

@@ -1,0 +1,1 @@
+"""Send notifications with Apprise, in a child process."""

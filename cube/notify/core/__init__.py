@@ -1,0 +1,1 @@
+"""Pure logic that decides when to notify, and composes the messages."""

@@ -1,0 +1,1 @@
+"""Control PostgreSQL servers by running their own programs in their tasks."""

@@ -1,0 +1,1 @@
+"""Store Raft's journal and snapshots on disk."""

@@ -1,0 +1,1 @@
+"""Carry Raft's messages between nodes."""

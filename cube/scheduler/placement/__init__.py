@@ -1,0 +1,1 @@
+"""Choose nodes for tasks, and choose tasks to preempt or rebalance."""

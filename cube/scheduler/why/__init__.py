@@ -1,0 +1,1 @@
+"""Explain why a task is not running, for `cube why`."""

@@ -1,0 +1,1 @@
+"""Control Caddy, and communicate with certificate authorities and DNS providers."""

@@ -1,0 +1,1 @@
+"""Pure logic for the proxy's configuration, certificates, DNS records and traffic."""

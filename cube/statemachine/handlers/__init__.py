@@ -1,0 +1,1 @@
+"""The functions that apply each command to the state, grouped by subject."""

@@ -1,0 +1,1 @@
+"""Implementations of certificates, TLS, encryption and the client that joins a cluster."""

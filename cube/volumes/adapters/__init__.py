@@ -1,0 +1,1 @@
+"""Freeze, copy and back up the data in volumes, using Docker and restic."""

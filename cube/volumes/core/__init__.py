@@ -1,0 +1,1 @@
+"""Pure logic and shell scripts for moves, backups and standbys."""

@@ -1,0 +1,1 @@
+"""The worker's pure state machine, which turns inputs into instructions for the drivers."""

@@ -1,0 +1,1 @@
+"""Route handlers for the cluster's settings, join tokens, keys and snapshots."""

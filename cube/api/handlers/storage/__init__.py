@@ -1,0 +1,1 @@
+"""Route handlers that back up, restore, move and fail over volumes."""

@@ -1,0 +1,1 @@
+"""The `cube cluster` and `cube raft` commands."""

@@ -1,0 +1,1 @@
+"""The commands that deploy, change and remove jobs."""

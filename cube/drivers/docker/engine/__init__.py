@@ -1,0 +1,1 @@
+"""Calls and streams to the Docker Engine, with deadlines and error codes."""

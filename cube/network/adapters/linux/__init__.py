@@ -1,0 +1,1 @@
+"""Apply a node's network plan with ip, WireGuard and nftables. See DESIGN.md."""

@@ -1,0 +1,1 @@
+"""Obtain certificates from an ACME authority, such as Let's Encrypt."""
