@@ -29,7 +29,7 @@ from tests.faults.traffic.proxies import UNVERIFIED_TLS
 from tests.faults.traffic.visitor import Visitor
 from tests.releases.supported import RELEASES
 from tests.support.hosts.debian_server import OFFERED, PLAIN_USER, SUDO_USER
-from tests.support.hosts.rented_hosts import PROGRAMS, Bed, rented_hosts
+from tests.support.hosts.rented_hosts import OPEN_PORTS, PROGRAMS, Bed, rented_hosts
 from tests.support.hosts.systemd_host import SystemdHost
 from tests.support.programs import require
 from tests.support.servers.bind import ZONE, Bind
@@ -46,7 +46,6 @@ H1, H2, H3 = "root@10.99.0.1", "root@10.99.0.2", f"{SUDO_USER}@10.99.0.3"
 PROGRAM = "/usr/local/bin/cube"
 SITE = "notes.example.com"
 WAIT_S = 180.0
-OPEN_PORTS = {f"{port}/tcp" for port in (22, 80, 443, 7700, 7701, 7702)} | {"7702/udp", "7703/udp"}
 TOKEN = re.compile(rb"CUBE-1-[0-9a-f]{64}-[0-9a-f]{32}|cube_[0-9a-f]{8}_[0-9a-f]{64}")
 # These change whenever somebody logs in, or an agent or a health check runs.
 VOLATILE = ("var/log/", "var/lib/cube/", "var/lib/containerd/", "var/lib/systemd/", "tmp/runc-")

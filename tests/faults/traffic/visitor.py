@@ -80,7 +80,10 @@ class Visitor:
         return self._records
 
     def get(self, path: str = "/") -> Answer:
-        """Request a page. Raise OSError if no answer arrives."""
+        return self.request("GET", path)
+
+    def request(self, method: str, path: str) -> Answer:
+        """Send a request without a body. Raise OSError if no answer arrives."""
         addresses = self.addresses()
         if not addresses:
             raise OSError(f"{self._host} has no address")
@@ -94,7 +97,7 @@ class Visitor:
             plain.settimeout(ANSWER_TIMEOUT_S)
             connection.sock = self._tls.wrap_socket(plain, server_hostname=self._host)
             try:
-                connection.request("GET", path)
+                connection.request(method, path)
                 reply = connection.getresponse()
                 return Answer(self.address, reply.status, reply.read().decode().strip())
             except http.client.HTTPException as error:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import pty
 import shutil
 import subprocess
 import tempfile
@@ -22,6 +23,7 @@ from tests.support.hosts.systemd_host import CUBE, PATH, SystemdHost
 
 PROGRAMS = ("mmdebstrap", "apt-get", "ssh", "ssh-keygen", "ip", "nft", "nsenter")
 COMMAND_TIMEOUT_S = 600
+OPEN_PORTS = {f"{port}/tcp" for port in (22, 80, 443, 7700, 7701, 7702)} | {"7702/udp", "7703/udp"}
 # ssh finds its configuration in the account's home, whatever $HOME is.
 _SSH = '#!/bin/sh\necho "$*" >>{home}/ssh.log\nexec {ssh} -F {home}/.ssh/config "$@"\n'
 _SSH_CONFIG = "IdentityFile {key}\nUserKnownHostsFile {home}/.ssh/known_hosts\n"
@@ -78,6 +80,30 @@ class Laptop:
         print(output)
         assert process.returncode == code, output
         return output
+
+    def shell(self, line: str, directory: Path) -> subprocess.CompletedProcess[str]:
+        """Run a shell line on a terminal, and answer yes if it asks. `stdout` includes stderr."""
+        print(f"$ {line}")
+        keyboard, terminal = pty.openpty()
+        with (
+            open(keyboard, "wb", 0) as keys,
+            open(terminal, "rb") as stdin,
+            self._network.outside(),
+        ):
+            keys.write(b"y\n")
+            done = subprocess.run(
+                ["bash", "-o", "pipefail", "-c", line],
+                cwd=directory,
+                env=self.environment,
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=COMMAND_TIMEOUT_S,
+                check=False,
+            )
+        print(done.stdout)
+        return done
 
 
 class Bed(NamedTuple):

@@ -134,9 +134,13 @@ class SystemdHost:
             return
         with self._power:
             if self._outer is outer:
-                self._remove_cgroups()
-                subprocess.run(self._in_network(_CLEAR_NETWORK), capture_output=True, check=False)
-                self.boot()
+                self.power_on()
+
+    def power_on(self) -> None:
+        """Boot a host that has run before, without the kernel state that it left behind."""
+        self._remove_cgroups()
+        subprocess.run(self._in_network(_CLEAR_NETWORK), capture_output=True, check=False)
+        self.boot()
 
     def _in_network(self, script: str) -> list[str]:
         return ["nsenter", f"--net=/run/netns/{self._network}", "--", "bash", "-c", script]

@@ -7,6 +7,7 @@ import email
 import email.policy
 import json
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,6 +25,7 @@ class Inbox:
     port: int = 0
     refusal: int = 0
     messages: list[tuple[str, str]] = field(default_factory=list)
+    times: list[float] = field(default_factory=list)  # of a webhook's messages, by time.monotonic()
     pings: list[str] = field(default_factory=list)
 
     @property
@@ -41,6 +43,7 @@ def webhook(host: str = "127.0.0.1") -> Iterator[Inbox]:
             sent = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             refusal = inbox.refusal
             if not refusal:
+                inbox.times.append(time.monotonic())
                 inbox.messages.append((sent["title"], sent["message"]))
             self.send_response(refusal or 200)
             self.end_headers()

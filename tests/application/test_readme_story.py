@@ -1,0 +1,198 @@
+"""Tests that an application moves from Docker Compose to three hosts, and survives the loss of each.
+
+The compose file and the commands come from docs/getting-started/three-hosts.md. Add `-n0 -s` to see
+the timeline of each power cut. To record the README's picture of a failover, run:
+
+    CUBE_TEST_RECORDING=docs/pictures/failover.svg scripts/test tests/application/test_readme_story.py
+
+A power cut unplugs the host and kills all its processes. Unlike a real one, it does not discard
+writes that have not reached the disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.application.base_images import CADDY, POSTGRES, import_image
+from tests.application.recording import Timeline
+from tests.application.story import COMPOSE, SITE, STEPS, WAIT_S, Reader, new_reader
+from tests.e2e.harness import wait_for
+from tests.faults.traffic.visitor import Visitor
+from tests.support.hosts.rented_hosts import PROGRAMS
+
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.root,
+    pytest.mark.docker,
+    pytest.mark.needs(*PROGRAMS, "named", "pebble"),
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(not COMPOSE, reason="needs scripts/tools/conda-programs"),
+]
+
+BACK_WITHIN_S = 60.0
+PAUSE_S = 0.2  # between a visitor's writes
+STEADY_WRITES = 10  # this many in a row show that the site is back
+PLAN, VOLUMES = "cube plan lose", "cube volume ls"
+RECORDING = os.environ.get("CUBE_TEST_RECORDING")
+
+
+class Writer:
+    """A visitor who keeps writing notes, and adds those that the site confirms to `ledger`."""
+
+    def __init__(self, visitor: Visitor, ledger: set[str]) -> None:
+        self._visitor, self._ledger = visitor, ledger
+        self._confirmed_at: list[float] = []
+        self._steady_at: list[float] = []  # when the writes since the last failure were sent
+
+    def write(self) -> None:
+        key, sent_at = uuid.uuid4().hex, time.monotonic()
+        with contextlib.suppress(OSError):
+            if self._visitor.request("POST", f"/{key}").status == 200:
+                self._ledger.add(key)
+                self._confirmed_at.append(time.monotonic())
+                self._steady_at.append(sent_at)
+                return
+        self._steady_at = []
+
+    def is_steady(self, since: float = 0.0) -> bool:
+        return sum(at > since for at in self._steady_at) >= STEADY_WRITES
+
+    def back_at(self, since: float) -> float:
+        """Return the end of the longest time without a confirmed write."""
+        times = [since, *(at for at in self._confirmed_at if at > since)]
+        return max(itertools.pairwise(times), key=lambda pair: pair[1] - pair[0])[1]
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[Writer]:
+        stopped = threading.Event()
+
+        def keep_writing() -> None:
+            while not stopped.wait(PAUSE_S):
+                self.write()
+
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(keep_writing)
+            try:
+                yield self
+            finally:
+                stopped.set()
+            running.result()
+
+
+def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_power(
+    tmp_path: Path,
+) -> None:
+    with new_reader(tmp_path) as reader:
+        ledger = fill_under_compose(reader)
+        for line, step in STEPS.items():
+            reader.follow(step)
+            if line.startswith("cube host add"):
+                load_public_images(reader)
+        wait_for("the site has a trusted certificate", lambda: reader.visitor().try_get(), WAIT_S)
+        assert stored_notes(reader) == ledger
+
+        failovers = []
+        for number, host in enumerate(reader.bed.hosts, 1):
+            timeline = Timeline()
+            timeline.add_command(PLAN, reader.follow(STEPS[PLAN]).splitlines()[-1])
+            timeline.add_command(VOLUMES, volumes := reader.follow(STEPS[VOLUMES]))
+            cut_power(reader, number, ledger, timeline)
+            print(timeline)
+            if volumes.splitlines()[1].split()[1] == host.name:
+                failovers.append(timeline)
+            host.power_on()
+            reader.bed.network.set_plugged(number, True)
+        reader.follow(STEPS[PLAN])
+        assert ledger <= stored_notes(reader)
+    assert failovers
+    if RECORDING:
+        failovers[0].save_svg(Path(RECORDING))
+
+
+def fill_under_compose(reader: Reader) -> set[str]:
+    """Start the application with Docker Compose, write some notes, and return them."""
+    keys = {f"old-{number}" for number in range(20)}
+    urls = " ".join(f"localhost:8000/{key}" for key in keys)
+    reader.run("docker compose up --build --wait")
+    reader.run("docker compose exec -T db psql -U notes -c 'create table notes (key text)'")
+    reader.run(f"docker compose exec -T web curl -fsS --retry 5 --retry-connrefused -X POST {urls}")
+    return keys
+
+
+def load_public_images(reader: Reader) -> None:
+    """Give each host the images that it would pull from Docker Hub."""
+    engines = [f"unix://{host.path('/run/docker.sock')}" for host in reader.bed.hosts]
+    with ThreadPoolExecutor() as pool:
+        for image in (POSTGRES, CADDY):
+            list(pool.map(import_image, engines, itertools.repeat(image)))
+
+
+def stored_notes(reader: Reader) -> set[str]:
+    return set(wait_for("the site answers", reader.visitor().try_get).body.split())
+
+
+def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline) -> None:
+    """Cut a host's power while a visitor writes, and check what the page promises."""
+    network, host = reader.bed.network, reader.bed.hosts[number - 1]
+    address, phone = network.address(number), reader.phone
+
+    def other_addresses() -> list[str]:
+        listed = reader.name_server.lookup(SITE)
+        return [one for one in listed if one != address] if address in listed else []
+
+    def is_announced() -> bool:
+        return any(f"{host.name} is down" in text for _, text in phone.messages[earlier:])
+
+    [other, *_] = wait_for(f"the name leads to {host.name} and others", other_addresses, WAIT_S)
+    with Writer(reader.visitor(other), ledger).writing() as lucky:
+        wait_for("the visitor writes", lucky.is_steady)
+        earlier, cut_at = len(phone.messages), time.monotonic()
+        network.set_plugged(number, False)
+        host.power_off()
+        timeline.add_event(0, f"{host.name} loses power")
+
+        misled = last_visitor_sent_to(reader, address)
+        timeline.add_event(time.monotonic() - cut_at, f"{SITE} no longer leads to {host.name}")
+        with Writer(misled, ledger).writing() as unlucky:
+            wait_for(
+                f"both visitors write again, {BACK_WITHIN_S:g} s after the cut",
+                lambda: lucky.is_steady(cut_at) and unlucky.is_steady(cut_at),
+                cut_at + BACK_WITHIN_S - time.monotonic(),
+            )
+    for writer, who in ((lucky, "on another host"), (unlucky, f"who had cached {host.name}")):
+        timeline.add_event(writer.back_at(cut_at) - cut_at, f"a visitor {who} writes again")
+
+    wait_for(f"a notification says that {host.name} is down", is_announced)
+    for at, (title, _) in zip(phone.times[earlier:], phone.messages[earlier:], strict=False):
+        timeline.add_event(at - cut_at, f"notification: {title}")
+    assert ledger <= stored_notes(reader)
+    summary = f"all {len(ledger)} confirmed writes are in the database"
+    timeline.add_event(time.monotonic() - cut_at, summary)
+    timeline.add_command(VOLUMES, reader.follow(STEPS[VOLUMES]))
+
+
+def last_visitor_sent_to(reader: Reader, address: str) -> Visitor:
+    """Wait until the name no longer leads to `address`, and return the last visitor who got it.
+
+    This is the worst case, because that visitor keeps the address for a whole TTL.
+    """
+    misled = []
+
+    def is_removed() -> bool:
+        visitor = reader.visitor(address)
+        if is_listed := address in visitor.addresses():
+            misled.append(visitor)
+        return not is_listed
+
+    wait_for(f"the name no longer leads to {address}", is_removed, BACK_WITHIN_S)
+    return misled[-1]
