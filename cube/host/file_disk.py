@@ -34,16 +34,21 @@ def sync_directory(directory: Path) -> None:
         sync_path(directory.parent)
 
 
-def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
+def write_atomically(
+    path: Path, data: bytes, mode: int = 0o600, owner: tuple[int, int] | None = None
+) -> None:
     """Replace `path` durably, so that a crash leaves either the old or the new content.
 
-    Other accounts must not have write access to the directory. May raise OSError.
+    `owner` is a user id and a group id. Other accounts must not have write access to the directory.
+    May raise OSError.
     """
     new = path.with_name(path.name + ".new")
     # the temporary file may be left over from a crash, or may be a symlink
     new.unlink(missing_ok=True)
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(fd, "wb") as file:
+        if owner is not None:
+            os.fchown(fd, *owner)
         os.fchmod(fd, mode)
         file.write(data)
         file.flush()

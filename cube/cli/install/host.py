@@ -20,6 +20,7 @@ from cube.agent.addresses import SystemHost, read_saved_addresses, resolve_addre
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.install.systemd import BOOTED
 from cube.config import Config, build
+from cube.host.file_disk import write_atomically
 from cube.model.errors import BadConfig
 from cube.model.parsing.tree_text import toml_tree
 from cube.model.paths import LOCK_FILE, default_data_dir
@@ -180,19 +181,11 @@ def write(path: str, text: str, mode: int, owner: str = "") -> bool:
         if file.read_text() == text:
             return False
         mode = file.stat().st_mode & 0o777
-    new = file.with_name(f".{file.name}.new")
+    account = pwd.getpwnam(owner) if owner else None
     try:
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):
-            new.unlink()
-        fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(fd, "w", encoding="utf-8") as written:
-            written.write(text)
-            if owner:
-                account = pwd.getpwnam(owner)
-                os.fchown(fd, account.pw_uid, account.pw_gid)
-            os.fchmod(fd, mode)
-        new.replace(file)
+        ids = (account.pw_uid, account.pw_gid) if account else None
+        write_atomically(file, text.encode(), mode, ids)
     except OSError as error:
         raise CommandError(FAILED, f"cannot write {path}: {error.strerror}") from None
     return True

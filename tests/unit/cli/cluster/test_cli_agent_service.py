@@ -188,6 +188,15 @@ def test_installer_rewrites_a_file_only_if_its_content_changed_and_keeps_its_per
     assert [one.name for one in path.parent.iterdir()] == ["join-token"]
 
 
+def test_installed_file_and_its_directory_are_flushed_to_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, synced = tmp_path / "cube.toml", []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
+    host.write(str(path), "a", 0o644)
+    assert synced == [path.stat().st_ino, tmp_path.stat().st_ino]
+
+
 def test_systemd_service_uses_a_version_independent_path_to_the_cube_executable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
