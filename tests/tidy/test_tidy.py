@@ -242,6 +242,24 @@ def test_design_pages_stay_within_the_word_limit() -> None:
     assert not long, f"shorten {long} to {DESIGN_WORDS_MAX} words; word counts: {words}"
 
 
+def test_drawing_of_a_packets_path_names_every_chain_and_only_existing_tests() -> None:
+    adapter = ROOT / "cube" / "network" / "adapters" / "linux"
+    drawing = (adapter / "DESIGN.md").read_text(encoding="utf-8").split("```")[1]
+    rules = "".join(
+        (adapter / name).read_text(encoding="utf-8")
+        for name in ("rules.py", "egress.py", "dns_fallback.py")
+    )
+    drawn = set(re.findall(r"\w+", " ".join(re.findall(r"(?m)^  (\w.*?):", drawing))))
+    assert set(re.findall(r"chain (\w+) \{", rules)) - drawn == {"refuse"}  # named in the legend
+    tests = {
+        function.name
+        for path in PYTHON
+        if path.is_relative_to(ROOT / "tests" / "network")
+        for function in functions(tree_of(path))
+    }
+    assert not set(re.findall(r"\btest_\w+", drawing)) - tests
+
+
 def prints(path: Path) -> Iterator[str]:
     for node in ast.walk(tree_of(path)):
         if (
