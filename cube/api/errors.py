@@ -17,6 +17,7 @@ from cube.model.diagnostics.wording import reworded
 from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.parsing.tree_reader import closest_name
+from cube.model.phrases import TRY_AGAIN
 from cube.model.views.answers import ProblemError, ProblemView
 from cube.ports.blob_parts import DiskFailed
 
@@ -160,9 +161,7 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
         case DiskFailed():  # the error is permanent, so do not suggest a retry
             return Problem("disk_failed", _error_message(error))
         case Unavailable():
-            return Problem(
-                "unavailable", _error_message(error), hint="nothing was changed; try again"
-            )
+            return Problem("unavailable", _error_message(error), hint=TRY_AGAIN)
         case OutcomeUnknown():
             return Problem(
                 "outcome_unknown",

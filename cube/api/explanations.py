@@ -54,6 +54,7 @@ def _blocked(seen: Explanation, real: Explanation) -> Explanation:
         seen,
         kind=ExplanationKind.UNPLACED,
         summary=f"{task_count(seen.slots)} cannot be placed: {cause}",
+        cause=cause,
         nodes=nodes,
         suggestions=(*seen.suggestions, _HINT),
     )

@@ -12,6 +12,7 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId, TaskId
 from cube.model.one_offs import one_off_id
+from cube.model.phrases import listing_hint
 from cube.model.task import Task
 from cube.model.units import whole_number
 
@@ -31,7 +32,7 @@ def find_job(state: ClusterState, name: str) -> Job:
     """Return the job with this name. Raise Problem if there is none."""
     job = state.job_named(name)
     if job is None:
-        hint = did_you_mean(name, state.job_names) or "GET /v1/jobs lists them"
+        hint = did_you_mean(name, state.job_names) or listing_hint("jobs")
         raise Problem("not_found", f"there is no job {shown(name)}", hint=hint)
     return job
 
@@ -88,7 +89,7 @@ def find_node(state: ClusterState, reference: str) -> Node:
         return matches[0]
     if matches:
         raise _ambiguous(reference, sorted(f"{node.id} ({node.name})" for node in matches))
-    hint = did_you_mean(reference, state.node_names) or "GET /v1/nodes lists them"
+    hint = did_you_mean(reference, state.node_names) or listing_hint("nodes")
     raise Problem("not_found", f"there is no node {shown(reference)}", hint=hint)
 
 
@@ -116,9 +117,7 @@ def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task |
                     return row
     if tasks:
         return tasks[-1]
-    raise Problem(
-        "not_found", f"there is no task {shown(reference)}", hint="GET /v1/tasks lists them"
-    )
+    raise Problem("not_found", f"there is no task {shown(reference)}", hint=listing_hint("tasks"))
 
 
 def find_placed_task(state: ClusterState, reference: str) -> Task | None:

@@ -230,7 +230,7 @@ class JobGaps:
             return FindingCode.TASKS_DOWN, last
         is_waiting = why.kind is ExplanationKind.WAITING
         code = FindingCode.TASKS_WAITING if is_waiting else FindingCode.TASKS_UNPLACED
-        return code, why.summary.split(" cannot be placed: ", 1)[-1]
+        return code, why.cause or why.summary
 
     def _since_ms(self, tasks: Sequence[Task]) -> int:
         """Return when the slot stopped serving, or 0 if it has not run since it was asked for.

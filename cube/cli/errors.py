@@ -16,6 +16,7 @@ from cube.cli.exits import (
     print_error,
 )
 from cube.client.errors import (
+    CONNECTION_CLOSED,
     NO_HTTPS,
     RAFT,
     SPEAKS_TLS,
@@ -29,6 +30,7 @@ from cube.client.errors import (
 )
 from cube.client.transport import PORT_DEFAULT, parse_address
 from cube.model.paths import default_data_dir
+from cube.model.phrases import TOKEN_REQUIRED, TRY_AGAIN, listing_hint
 from cube.onefile.errors import BuildError
 
 _BY_STATUS = {
@@ -49,17 +51,17 @@ _BY_STATUS = {
 # Command-line equivalents of the hints in the API's error responses, which are written for HTTP
 # clients.
 _COMMANDS = {
-    "GET /v1/jobs lists them": "cube job ls",
-    "GET /v1/nodes lists them": "cube node ls",
-    "GET /v1/tasks lists them": "cube ps --all",
-    "GET /v1/services lists them": "cube service ls",
-    "GET /v1/deployments lists them": "cube deployment ls",
-    "GET /v1/secrets lists them": "cube secret ls",
-    "GET /v1/configs lists them": "cube config ls",
-    "GET /v1/images lists them": "cube image ls",
-    "GET /v1/tokens lists them": "cube token ls",
-    "GET /v1/notifications lists them": "cube notify ls",
-    "nothing was changed; try again": "the same command in a few seconds (cube status shows the quorum)",
+    listing_hint("jobs"): "cube job ls",
+    listing_hint("nodes"): "cube node ls",
+    listing_hint("tasks"): "cube ps --all",
+    listing_hint("services"): "cube service ls",
+    listing_hint("deployments"): "cube deployment ls",
+    listing_hint("secrets"): "cube secret ls",
+    listing_hint("configs"): "cube config ls",
+    listing_hint("images"): "cube image ls",
+    listing_hint("tokens"): "cube token ls",
+    listing_hint("notifications"): "cube notify ls",
+    TRY_AGAIN: "the same command in a few seconds (cube status shows the quorum)",
 }
 
 
@@ -116,11 +118,10 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
             hint = problem.hint or "the same command in a few seconds"
             return CommandError(code, "the agent is not ready yet", problem.detail, hint)
         case "unauthenticated":
-            message = "this cluster requires an API token"
             return CommandError(
                 code,
-                message,
-                "" if problem.detail == message else problem.detail,
+                TOKEN_REQUIRED,
+                "" if problem.detail == TOKEN_REQUIRED else problem.detail,
                 "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
                 "cube token create  lets an operator, or root on any node, make one; if the data\n"
                 "                   directory has an operator-token that was removed, delete it first",
@@ -201,6 +202,6 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
             "cube login HOST    use a cluster elsewhere"
         )
     hint = "cube context show         which cluster is asked, and why\n"
-    if first.port != PORT_DEFAULT and "the connection was closed" in causes:
+    if first.port != PORT_DEFAULT and CONNECTION_CLOSED in causes:
         return f"{hint}cube --addr {first.host}:{PORT_DEFAULT} …   the usual port of the API"
     return f"{hint}cube --addr HOST:PORT …   another node of the cluster; several, comma-separated"

@@ -7,7 +7,7 @@ import http.client
 import socket
 import ssl
 
-from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
+from cube.client.errors import CONNECTION_CLOSED, NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
 from cube.model.parsing.addresses import is_loopback
 from cube.tls import explain_date_error, is_cut_off, tls_handshake, unauthenticated_context
 
@@ -40,7 +40,7 @@ def cause_of(
             return found
     match error:
         case _ if isinstance(error, _CLOSED) or is_cut_off(error):
-            return "the connection was closed"
+            return CONNECTION_CLOSED
         case ssl.SSLCertVerificationError() if not has_ca:
             return UNKNOWN_CA
         case ssl.SSLCertVerificationError() if dated := explain_date_error(error):

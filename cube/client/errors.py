@@ -28,6 +28,7 @@ class ApiProblem(ClientError):
         self.candidates: tuple[str, ...] = candidates if isinstance(candidates, tuple) else ()
 
 
+CONNECTION_CLOSED = "the connection was closed"
 NO_HTTPS = "it speaks HTTP, not HTTPS"
 SPEAKS_TLS = "it speaks TLS, and was asked without"
 UNKNOWN_CA = "it speaks TLS, and its CA is not known here"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 
+from cube.model.phrases import A_FREE_PORT, WRITE_ANY_PORT
+
 Advice = Callable[[str], str]
 
 # Maps each group key of a job file to its compose key. Other keys keep their names under `x-cube`.
@@ -38,7 +40,7 @@ _SAME_KEYS = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
 _X_CUBE_ONLY_KEYS = frozenset({"docker.registry_secret"})
 _NETWORKS = re.compile(r'\bgroups\.([a-z0-9-]+)\.networks = \[[^\]]*"([^"\]]+)"\]')
 _ANY_PORT = re.compile(
-    r'\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = "any" \(now ([0-9]+)\): a free one'
+    rf'\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = "any" \(now ([0-9]+)\): {A_FREE_PORT}'
 )
 # The look-behind makes a second translation harmless, even if a service is called `groups`.
 _GROUP_PATH = re.compile(
@@ -82,6 +84,6 @@ def to_compose_terms(text: str, services: Mapping[str, str] = {}) -> str:
 
     text = _NETWORKS.sub(r"groups.\1.networks: add \2, an external network", text)
     text = text.replace("docker.healthcheck = false", "docker.healthcheck: disable: true")
-    text = text.replace('write host = "any"', "list it in ports")
+    text = text.replace(WRITE_ANY_PORT, "list it in ports")
     text = _ANY_PORT.sub(r"groups.\1.ports: leave out \2, and any free port is taken", text)
     return _GROUP_PATH.sub(path, text.replace("in the job file", "in the compose file"))

@@ -307,5 +307,5 @@ def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: Vo
 
 
 def _of_obstacle(after: HostLoss, job: Job, name: str, lead: str, code: str, node: str) -> Cause:
-    why = filters.summary(Obstacle(code), 1, 1).replace("1 of 1 nodes", node)
+    why = filters.describe_obstacle(Obstacle(code), node)
     return Cause(f"{lead}: {why}", _fix_for(after, job, name, code, node))

@@ -68,6 +68,9 @@ class DataTooOld(TooOld):
     """An error raised for a state or log from below the oldest supported feature level."""
 
 
+UNKNOWN_KEY = "unknown key"  # a ConfigError.problem for which callers add a hint of their own
+
+
 class ConfigError(Exception):
     """One error in a file, with its location, a description and a hint for fixing it."""
 

@@ -23,6 +23,7 @@ from cube.model.levels import SINCE
 from cube.model.middlewares import guards_of
 from cube.model.network.ingress import site_name, site_port
 from cube.model.parsing.addresses import is_loopback
+from cube.model.phrases import WRITE_ANY_PORT
 from cube.model.protection import removals
 from cube.model.task import Task
 
@@ -201,7 +202,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
         private = group.ports.keys() - {one.name for one in after if not one.site}
         closed += [
             f"groups.{name}.ports.{one.name}: port {one.port.target} is no longer public; to keep "
-            'it open, write host = "any"'
+            f"it open, {WRITE_ANY_PORT}"
             for one in before
             if one.port.any_host and one.name in private and not group.ports[one.name].address
         ]

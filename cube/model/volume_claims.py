@@ -25,6 +25,7 @@ from cube.model.units import listed
 
 NAMES_SHOWN_MAX = 5
 WARNINGS_MAX = 10
+_STANDBY_CLAIM = "standby "  # the standby's id follows
 
 
 def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...]:
@@ -54,7 +55,7 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
             claims.add(f"{operation.request.kind.value} {operation.id}")
     for standby in storage.standbys:
         if any(_is_kept_by(standby, other, name) for other in host_nodes):
-            claims.add(f"standby {standby.id}")
+            claims.add(f"{_STANDBY_CLAIM}{standby.id}")
     return tuple(sorted(claims, key=lambda claim: (is_operation_claim(claim), claim)))
 
 
@@ -70,7 +71,7 @@ def _is_kept_by(standby: Standby, node_id: NodeId, name: str) -> bool:
 
 def release_hint(claim: str, name: str, node: str) -> str:
     """Return what ends a claim, so that the volume `name` on `node` can be removed."""
-    if claim.startswith("standby "):
+    if claim.startswith(_STANDBY_CLAIM):
         return (
             'set standby = "off" for the volume, and Cube deletes its copies\n'
             f"if cube status says that Cube did not create it: docker volume rm {name} on {node}"

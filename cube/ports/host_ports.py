@@ -6,6 +6,8 @@ from typing import Protocol, runtime_checkable
 
 from cube.model.job import Protocol as PortProtocol
 
+PID_PREFIX = " (pid "  # separates a program's name from its process id in the result of user_of()
+
 
 class HostPorts(Protocol):
     """An interface for checking which of this host's ports are in use."""

@@ -15,7 +15,8 @@ from cube.model.diagnostics.refusals import (
     PORT_TAKEN,
     SELF_EXPLANATORY,
 )
-from cube.model.reasons import IMAGE_CHECK, TaskReason, task_reason_of
+from cube.model.phrases import IMAGE_CHECK_FAILED
+from cube.model.reasons import TaskReason, task_reason_of
 
 
 def is_job_error(code: str) -> bool:
@@ -32,7 +33,7 @@ def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
     start_advice = start_failure_advice(code, group)
     if start_advice is not None:
         return start_advice
-    if failure is not None and failure.message.startswith(f"check {IMAGE_CHECK}: "):
+    if failure is not None and failure.message.startswith(IMAGE_CHECK_FAILED):
         return (
             f"cube logs {task}",
             f"this is the image's HEALTHCHECK; in the job file, groups.{group}.checks replaces it, and "

@@ -11,6 +11,7 @@ from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
+from cube.model.phrases import TASK_FAILED
 from cube.model.reasons import StopReason, is_planned
 from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
@@ -138,7 +139,7 @@ def _failure(group_pass: GroupPass) -> str:
         if task.state is TaskState.FAILED:
             failures[task.slot] = failures.get(task.slot, 0) + 1
             if failures[task.slot] >= failure_limit:
-                return f"{task.name} failed: {status_message(task)}"
+                return f"{task.name}{TASK_FAILED}{status_message(task)}"
             continue
         rejections[task.slot] = rejections.get(task.slot, 0) + 1
         # Any node that has not been tried may have what the others lack.
@@ -147,7 +148,7 @@ def _failure(group_pass: GroupPass) -> str:
             return f"{task.name} was rejected {rejections_max} times: {status_message(task)}"
     for task in group_pass.given_up:
         if task.state is TaskState.FAILED and up_to_date(group_pass.draft.job, task):
-            return f"{task.name} failed: {status_message(task)}"
+            return f"{task.name}{TASK_FAILED}{status_message(task)}"
     return _stays_unhealthy(group_pass)
 
 

@@ -15,6 +15,7 @@ from cube.model.diagnostics.refusals import IMAGE_PLATFORM
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import NO_FAILURES, TaskState
+from cube.model.phrases import OUT_OF_MEMORY
 from cube.model.reasons import TaskReason, cause_in, task_reason_of, with_exit_code
 from cube.model.task import Task
 from cube.model.units import format_duration
@@ -94,8 +95,8 @@ def current_failure(task: Task) -> Reason | None:
         return None
     cause = cause_in(task.message or task.reason or task.state.value)
     message = with_exit_code(cause, task.exit_code, task.reason)
-    if task.oom_killed and "out of memory" not in message:
-        message = f"out of memory: {message}"
+    if task.oom_killed and OUT_OF_MEMORY not in message:
+        message = f"{OUT_OF_MEMORY}: {message}"
     have = "" if task.exit_code is None else f"exit code {task.exit_code}"
     return Reason(task.reason or task.state.value, message, "", have)
 

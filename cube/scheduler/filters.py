@@ -372,7 +372,11 @@ def fits(context: Context, node: Node) -> bool:
 
 def summary(code: Obstacle, count: int, total: int) -> str:
     """Summarise a placement problem across nodes, such as `not enough memory on 2 of 3 nodes`."""
-    nodes = f"{count} of {total} nodes"
+    return describe_obstacle(code, f"{count} of {total} nodes", count)
+
+
+def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
+    """Describe a placement problem on `count` nodes, to which the text refers as `nodes`."""
     are = "is" if count == 1 else "are"
     match code:
         case Obstacle.CPU:

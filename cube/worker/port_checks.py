@@ -46,7 +46,7 @@ class PortTests:
 
     async def explained(self, failure: DriverFailed, launch: Launch) -> DriverFailed:
         """Return the start failure, naming the program that uses the port if there is a conflict."""
-        if failure.code == PORT_TAKEN and "in use by" not in failure.message:
+        if failure.code == PORT_TAKEN:
             for port in launch.ports:
                 if user := await self._user_of(port):
                     return _port_taken(f"{_name(port)} is in use{_by(user)}")

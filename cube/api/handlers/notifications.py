@@ -27,6 +27,7 @@ from cube.model.notifications import (
     SendError,
     secret_name,
 )
+from cube.model.phrases import listing_hint
 from cube.model.views.answers import Page
 from cube.model.views.notifications import (
     AttentionView,
@@ -188,7 +189,7 @@ async def test_target(call: Call) -> Reply[NotifyTestView]:
 def _find(state: ClusterState, name: str) -> NotifyTarget:
     target = state.notifications.targets.get(name)
     if target is None:
-        hint = "GET /v1/notifications lists them"
+        hint = listing_hint("notifications")
         raise Problem("not_found", "there is no such notification target", hint=hint)
     return target
 

@@ -12,6 +12,7 @@ from cube.api.render import rfc3339
 from cube.model import commands, token_traces
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.outcome import Done
+from cube.model.phrases import listing_hint
 from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     RevokeTokens,
@@ -68,7 +69,7 @@ async def show_token(call: Call) -> Reply[TokenView]:
     """Show an API token, without its secret."""
     token = _valid_tokens(call).get(call.path("name"))
     if token is None:
-        raise Problem("not_found", "there is no such token", hint="GET /v1/tokens lists them")
+        raise Problem("not_found", "there is no such token", hint=listing_hint("tokens"))
     return call.json(_view(token))
 
 

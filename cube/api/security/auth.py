@@ -22,6 +22,7 @@ from cube.api.security.browsers import token_offered
 from cube.api.security.tickets import TICKET, TICKET_LIFETIME_MS, read_ticket
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
+from cube.model.phrases import TOKEN_REQUIRED
 from cube.model.security.trust import (
     ApiToken,
     CertificateIdentity,
@@ -279,7 +280,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
     if identity.kind in MAY_USE[role]:
         return
     if identity.kind is CallerKind.ANONYMOUS:
-        raise _unauthenticated("this cluster requires an API token")
+        raise _unauthenticated(TOKEN_REQUIRED)
     raise Problem(
         "forbidden",
         _missing_role_message(identity, role, app_role),

@@ -247,7 +247,7 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
     """
     from cube.jobfile.read import parse_json, parse_toml
     from cube.model.diagnostics.warnings import warnings
-    from cube.model.errors import BadConfig
+    from cube.model.errors import UNKNOWN_KEY, BadConfig
 
     found, format_ = _read(files)
     if format_ == "compose":
@@ -269,7 +269,7 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
             spec = parse_json(data) if format_ == "json" else parse_toml(data)
         except BadConfig as bad:
             problems = "\n".join(str(error) for error in bad.errors)
-            has_unknown_key = any(error.problem == "unknown key" for error in bad.errors)
+            has_unknown_key = any(error.problem == UNKNOWN_KEY for error in bad.errors)
             hint = "cube job init --all | less    shows every key" if has_unknown_key else ""
             raise CommandError(USAGE, f"{file} is not a valid job", problems, hint) from None
     for warning in warnings(spec):

@@ -18,6 +18,7 @@ from cube.compose.preparation import BundleToSend
 from cube.model.images.manifests import OCI_IMAGE
 from cube.model.images.repository import Blob, digest_of
 from cube.model.levels import BUNDLES_LEVEL
+from cube.model.phrases import ON_ONE_NODE
 from cube.model.storage import bundles
 from cube.model.storage.bundles import Entry, EntryKind, Listing
 from cube.model.units import format_size, listed, plural
@@ -37,7 +38,7 @@ def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
     registry = client.registry()
     warnings = [_send(registry, item) for item in to_send]
     if any(warnings) and len(nodes) > 1:
-        why = next(filter(None, warnings)).partition(": ")[2]
+        why = next(filter(None, warnings)).removeprefix(ON_ONE_NODE)
         note(clean(f"warning: the project's files are on one node only: {why}"))
 
 

@@ -8,6 +8,7 @@ from cube.cli.exits import clean
 from cube.cli.job_state import ENDED, display_state, serves
 from cube.client.client import Client
 from cube.client.errors import ClientError
+from cube.model.phrases import ROLLED_BACK_TO
 from cube.model.reasons import with_exit_code
 from cube.model.views.jobs import DeploymentView
 from cube.model.views.tasks import TaskView
@@ -34,7 +35,7 @@ def _describe_task(task: TaskView) -> str:
 
 def message_of(found: DeploymentView) -> str:
     """Return a deployment's message without the rollback note, which would repeat the status."""
-    return clean(found.message.removesuffix(f"; rolled back to v{found.from_version}"))
+    return clean(found.message.removesuffix(f"; {ROLLED_BACK_TO}{found.from_version}"))
 
 
 def why_failed(client: Client, found: DeploymentView, tasks: Sequence[TaskView]) -> str:

@@ -99,13 +99,13 @@ class EventStream:
                     self._loop.call_soon(self._on_connect)
                     async for line in connection.lines():
                         self._read(line)
-                reason = "the stream ended"
+                reason, is_idle = "the stream ended", False
             except DriverFailed as failure:
-                reason = failure.code
+                reason, is_idle = failure.code, False
             except STREAM_ERRORS as error:
-                reason = describe(error)
+                reason, is_idle = describe(error), is_timeout(error)
             log.debug("docker_events_broken reason=%r", reason)
-            if not is_timeout(reason):
+            if not is_idle:
                 # The next connection may reach a different or upgraded engine.
                 self._engine.lose(client)
                 self._loop.call_soon(self._ends.on_lost)

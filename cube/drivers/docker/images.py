@@ -38,6 +38,7 @@ from cube.drivers.docker.engine.failures import (
     error_of,
     own_pull_failed,
     pull_failed,
+    registry_failed,
 )
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.labels import Raw
@@ -335,9 +336,7 @@ class Images:
                 timeout=(CONNECT_S, TAG_LOOKUP_TIMEOUT_S),
             )
             if not response.ok:
-                failure = pull_failed(image, error_of(response.content))
-                message = failure.message.removeprefix(f"cannot pull {image}: ")
-                raise DriverFailed(failure.code, message, transient=failure.transient)
+                raise registry_failed(error_of(response.content))
             described: Raw = response.json()
             return described
 

@@ -95,3 +95,4 @@ class Explanation(msgspec.Struct, frozen=True):
     nodes: tuple[NodeExplanation, ...] = ()
     suggestions: tuple[str, ...] = ()
     since_ms: int = 0
+    cause: str = ""  # for tasks that cannot be placed, the part of `summary` that says why

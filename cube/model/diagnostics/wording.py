@@ -10,11 +10,13 @@ from __future__ import annotations
 import functools
 import re
 
+from cube.model.phrases import ROLLED_BACK_TO
+
 _CACHE_SIZE = 4096  # cache size; a cluster tends to produce the same few messages repeatedly
 
 # Each pattern matches a whole message, and user-supplied text is never rewritten.
 _REWORDED = (
-    (r"(.*; )?version (\d+) is back", r"\1rolled back to v\2"),
+    (r"(.*; )?version (\d+) is back", rf"\1{ROLLED_BACK_TO}\2"),
     (r"paused by hand", "paused manually"),
     (r"failed by hand", "failed manually"),
     (r"superseded by version (\d+)", r"replaced by v\1"),

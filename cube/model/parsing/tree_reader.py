@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from cube.model import units
-from cube.model.errors import BadConfig, ConfigError
+from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, RepeatedKeys
 
 # maximum number of errors per file, so that the response to a malicious file stays small
@@ -210,7 +210,7 @@ class Table:
                 self.errors.add(self.path, f"has a key that is {kind(key)}; keys are text")
                 continue
             self.errors.add(
-                self.at(key), "unknown key", _unknown_key_hint(key, known, synonyms or {})
+                self.at(key), UNKNOWN_KEY, _unknown_key_hint(key, known, synonyms or {})
             )
 
     # -- scalars ------------------------------------------------------------------------------

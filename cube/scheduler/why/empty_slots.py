@@ -67,15 +67,21 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         summary = f"{count} {are} waiting: {ends[0]}{after}"
         return view.make(slots, ExplanationKind.WAITING, summary, reasons=reasons, nodes=explained)
     is_said = homes and all(unavailable_reason(view.state.nodes[one.node_id]) for one in explained)
-    cause = "; ".join(homes if is_said else [*homes, tally(explained)])
-    summary = f"{count} cannot be placed: {cause}{after}"
+    cause = "; ".join(homes if is_said else [*homes, tally(explained)]) + after
+    summary = f"{count} cannot be placed: {cause}"
     # cube.manager.suggestions finds further remedies by simulating changes.
     hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
     hints = hints or _platform_hints(view, explained)
     if request.only_on:
         hints = (*hints, *restore_hints(view, slots))
     return view.make(
-        slots, ExplanationKind.UNPLACED, summary, reasons=reasons, nodes=explained, hints=hints
+        slots,
+        ExplanationKind.UNPLACED,
+        summary,
+        reasons=reasons,
+        nodes=explained,
+        hints=hints,
+        cause=cause,
     )
 
 
@@ -254,7 +260,8 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             assert_never(cause)
     code = "volume" if cause in (WaitCause.SHARED, WaitCause.IMPORT) else cause.value
     reasons = [Reason(code, summary if have else detail, have=have)]
-    yield view.make(slots, kind, summary, reasons=reasons, hints=hints)
+    why = detail if cause is WaitCause.VOLUME else ""
+    yield view.make(slots, kind, summary, reasons=reasons, hints=hints, cause=why)
 
 
 def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:

@@ -18,6 +18,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.job import JobType
+from cube.model.phrases import TASK_FAILED, version_is_back
 from cube.model.reasons import cause_in
 from cube.model.task import Task
 from cube.model.units import format_duration
@@ -126,8 +127,8 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
         return
     # The state machine writes messages such as `shop.web.0 failed: exited with code 1; version 2 is
     # back`.
-    cause = failed.message.removesuffix(f"; version {newest.from_version} is back")
-    task, separator, detail = cause.partition(" failed: ")
+    cause = failed.message.removesuffix(version_is_back(newest.from_version))
+    task, separator, detail = cause.partition(TASK_FAILED)
     if separator and task.startswith(f"{job.name}."):
         cause = cause_in(detail)
     ago = format_duration(max(1000, now_ms - newest.created_at_ms))

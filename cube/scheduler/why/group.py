@@ -46,6 +46,7 @@ class GroupView:
         nodes: Sequence[NodeExplanation] = (),
         hints: Sequence[str] = (),
         since_ms: int | None = None,
+        cause: str = "",
     ) -> Explanation:
         """Build an Explanation for these slots.
 
@@ -61,6 +62,7 @@ class GroupView:
             tuple(nodes),
             tuple(hints),
             self._empty_since_ms(slots) if since_ms is None else since_ms,
+            cause,
         )
 
     def has_slot(self, number: int) -> bool:

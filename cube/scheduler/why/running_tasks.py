@@ -13,6 +13,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.listening import awaited_ports
+from cube.model.phrases import MOVE_VOLUME
 from cube.model.reasons import StopReason, TaskReason, task_reason_of
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
@@ -173,7 +174,7 @@ def _move_hints(view: GroupView, node_id: NodeId, slot: int) -> list[str]:
     name = homes[0].name
     if any(record.node_id != node_id for record in records_named(state, name)):
         name += f"@{state.name_of_node(node_id)}"
-    return [f"cube volume move {name} {target.name}"]
+    return [f"{MOVE_VOLUME} {name} {target.name}"]
 
 
 def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:

@@ -98,21 +98,21 @@ def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -
     return f"Cube does not fail over by itself, because {why}"
 
 
-def failover_hint(state: ClusterState, watched: WatchedSet) -> str:
-    """Return the command to run next, with its effect, for a set whose node is gone."""
+def failover_hint(state: ClusterState, watched: WatchedSet) -> tuple[str, str]:
+    """Return the command to run next and its effect, for a set whose node is gone."""
     assert watched.copy is not None
     reference = watched.reference(state)
     if running_failover(state, watched) is not None:
-        return f"cube volume history {reference}    shows the failover's progress"
+        return f"cube volume history {reference}", "shows the failover's progress"
     if is_gone(state, watched.copy.node_id):
         holder = state.name_of_node(watched.copy.node_id)
-        return f"cube volume history {reference}    lists backups, as a failover needs {holder}"
+        return f"cube volume history {reference}", f"lists backups, as a failover needs {holder}"
     if watched.in_sync:
-        return f"cube volume failover {reference}    loses nothing, as the standby is in sync"
+        return f"cube volume failover {reference}", "loses nothing, as the standby is in sync"
     if is_last_copy(state, watched.volume_set.node_id, watched.copy):
-        return f"cube volume failover {reference}    loses nothing, as the host sent a last copy"
+        return f"cube volume failover {reference}", "loses nothing, as the host sent a last copy"
     since = format_time(watched.copy.at_ms)
-    return f"cube volume failover {reference}    gives up all writes after {since}"
+    return f"cube volume failover {reference}", f"gives up all writes after {since}"
 
 
 def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
@@ -180,7 +180,7 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     warnings = [
         f"the node of {volumes_named(one.volume_set.named_volumes)}, {one.home}, "
         f"{_home_status(state, one)}; {outlook}; "
-        f"next: {failover_hint(state, one).replace('    ', ', which ')}"
+        f"next: {', which '.join(failover_hint(state, one))}"
         for one, outlook in waiting[:WARNINGS_MAX]
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]

@@ -19,6 +19,7 @@ from cube.model.job import Constraint, GroupSpec, JobType, Operator
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
+from cube.model.phrases import A_FREE_PORT
 from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from cube.model.security.privileges import ALLOW, AS_USER, allow_setting
 from cube.model.task import Task
@@ -347,7 +348,9 @@ class _Search:
                     **self.group.ports,
                     name: msgspec.structs.replace(port, host=0, any_host=True),
                 }
-                description = f'{self.path}.ports.{name}.host = "any" (now {port.host}): a free one'
+                description = (
+                    f'{self.path}.ports.{name}.host = "any" (now {port.host}): {A_FREE_PORT}'
+                )
                 changed = msgspec.structs.replace(self.group, ports=given)
                 yield from self._change(changed, description, 50)
         for node in self.only(Obstacle.PORT)[:PER_KIND_MAX]:

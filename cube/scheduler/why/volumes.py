@@ -82,7 +82,8 @@ def _failover_hints(view: GroupView, volume: Volume) -> list[str]:
     watched = None if volume_set is None else watched_set(state, volume_set, view.now_ms)
     if watched is None or watched.copy is None:
         return []
-    return [f"{failover_hint(state, watched)}; {describe_outlook(state, watched, view.now_ms)}"]
+    command, effect = failover_hint(state, watched)
+    return [f"{command}    {effect}; {describe_outlook(state, watched, view.now_ms)}"]
 
 
 def _restore_hint(view: GroupView, volume: Volume) -> str:

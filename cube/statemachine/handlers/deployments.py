@@ -25,6 +25,7 @@ from cube.model.deployment import (
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobType
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.phrases import version_is_back
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, autoscaling, images, network
@@ -249,7 +250,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
     job = msgspec.structs.replace(job, versions=versions)
     for item in job.deployments:
         if item.version == deployment.rolls_back and item.status is DeploymentStatus.FAILED:
-            message = f"{item.message}; version {deployment.from_version} is back"
+            message = item.message + version_is_back(deployment.from_version)
             job = _with_status(draft, job, item, DeploymentStatus.ROLLED_BACK, message)
     return job
 

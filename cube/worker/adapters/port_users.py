@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from cube.drivers.process.host import read_text
 from cube.model.job import Protocol
+from cube.ports.host_ports import PID_PREFIX
 
 # maximum number of open files to scan (about 0.2 s); beyond that, the program is not identified
 SCANNED_FILES_MAX = 100_000
@@ -31,7 +32,7 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
     if pid == os.getpid():
         return "this node's agent"
     if pid:
-        return f"{_name_of(pid)} (pid {pid})"
+        return f"{_name_of(pid)}{PID_PREFIX}{pid})"
     uid = next(iter(owners.values()))
     with contextlib.suppress(KeyError):
         return f"a program of {pwd.getpwuid(uid).pw_name}"

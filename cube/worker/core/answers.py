@@ -19,6 +19,7 @@ from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERR
 from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
+from cube.model.phrases import check_failed
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.worker.core.advance import on_prepared
 from cube.worker.core.endings import (
@@ -301,7 +302,7 @@ def _on_post_start(local: LocalTask, result: ProbeResult) -> None:
 def _on_unhealthy(local: LocalTask, check: CheckState) -> None:
     """Restart the running attempt if the failing check is configured to trigger a restart."""
     if check.spec.on_failure is OnCheckFailure.RESTART and local.is_wanted:
-        local.cause = Cause(UNHEALTHY, f"check {check.spec.name}: {check.message}")
+        local.cause = Cause(UNHEALTHY, check_failed(check.spec.name, check.message))
         local.kill = False
         local.due_ms = None
 
@@ -314,7 +315,7 @@ def report_health(local: LocalTask) -> None:
         if health is not local.view.health or local.view.reason == TaskReason.CHECK_FAILING:
             local.set_status(health=health)
         return
-    message = "; ".join(f"check {check.spec.name}: {check.message}" for check in failing)
+    message = "; ".join(check_failed(check.spec.name, check.message) for check in failing)
     if health is not local.view.health or message != local.view.message:
         reason = UNHEALTHY if health is Health.UNHEALTHY else TaskReason.CHECK_FAILING
         local.set_status(health=health, reason=reason, message=message)

@@ -26,6 +26,7 @@ from cube.model.lifecycle import (
     VANISHED,
     TaskState,
 )
+from cube.model.phrases import EXITED_WITH, KILLED_BY, OUT_OF_MEMORY, STOPPED
 from cube.model.reasons import TaskReason, gave_up, is_planned, restarting
 from cube.model.units import format_duration, format_size, plural
 from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
@@ -39,7 +40,6 @@ from cube.worker.core.time_limits import exceeded
 # use them differently.
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
 _FAILING_CHECKS = (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
-STOPPED = "stopped"
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
 # highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
 # signal
@@ -274,25 +274,25 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
         )
     if observation.oom_killed:
         limit = f" (memory_max is {format_size(memory_max_bytes)})"
-        where = f"out of memory{limit}" if memory_max_bytes else "the node is out of memory"
+        where = f"{OUT_OF_MEMORY}{limit}" if memory_max_bytes else f"the node is {OUT_OF_MEMORY}"
         # Any other exit code means that the OOM killer only killed child processes, perhaps long
         # ago.
         is_main_process = code in (None, SIGNAL_EXIT_BASE + signal.SIGKILL)
         what = (
             "killed"
             if is_main_process
-            else f"exited with code {code}; a process of it had been killed"
+            else f"{EXITED_WITH} {code}; a process of it had been killed"
         )
         return Cause("oom_killed", f"{what}: {where}", code, oom_killed=True)
     if code is None:
         return Cause("exited", observation.reason or "exited; exit code unknown")
     if _is_signal(code):
         why = f" ({observation.reason})" if observation.reason else ""
-        return Cause("exited", f"killed by signal {code - SIGNAL_EXIT_BASE}{why}", code)
+        return Cause("exited", f"{KILLED_BY} {code - SIGNAL_EXIT_BASE}{why}", code)
     if code in _SHELL_CODES:
-        message = f"exited with code {code} ({observation.reason or _SHELL_CODES[code]})"
+        message = f"{EXITED_WITH} {code} ({observation.reason or _SHELL_CODES[code]})"
         return Cause("exited", message, code)
-    return Cause("exited", f"exited with code {code}", code, is_success=code == 0)
+    return Cause("exited", f"{EXITED_WITH} {code}", code, is_success=code == 0)
 
 
 def _is_signal(code: int) -> bool:

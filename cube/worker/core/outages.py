@@ -18,9 +18,9 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.lifecycle import ENDED, Health, TaskState
+from cube.model.phrases import STOPPED
 from cube.model.reasons import TaskReason
 from cube.model.task import Task
-from cube.worker.core.endings import STOPPED
 from cube.worker.core.local_task import LocalTask, Phase
 from cube.worker.core.step import StepContext
 

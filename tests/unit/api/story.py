@@ -107,6 +107,7 @@ NO_ROOM = Explanation(
     (NodeExplanation(node_facts("n1", 1).id, "n1", (FULL,)),),
     ("add a node with 64 MiB of memory free",),
     START_MS,
+    cause="not enough memory on 1 of 1 nodes",
 )
 
 # The steps run in order, and the first call to each API operation becomes that operation's example.

@@ -55,8 +55,8 @@ async function read(answer) {
   if (time) setServerTime(Number(time));
   if (answer.ok) return answer;
   const problem = await answer.json().catch(() => ({}));
-  const details = (problem.errors ?? []).map((one) => `${one.path || one.pointer}: ${one.detail}`);
-  const lines = details.length && problem.detail?.startsWith(details[0]) ? details : [problem.detail ?? answer.statusText, ...details];
+  const details = (problem.errors ?? []).map((one) => [one.path || one.pointer, one.detail].filter(Boolean).join(": "));
+  const lines = details.length ? details : [problem.detail ?? answer.statusText];
   throw new Problem(answer.status, lines.join("\n"), problem.hint);
 }
 

@@ -44,6 +44,7 @@ from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
+from cube.model.phrases import MOVE_VOLUME
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
@@ -363,7 +364,7 @@ def _offer_volume_moves(client: Client, job: JobView) -> None:
             explanation
             for explanation in client.why(job.name).explanations
             if explanation.slots  # peers that share a host are among the job's risks
-            if any(hint.startswith("cube volume move") for hint in explanation.suggestions)
+            if any(hint.startswith(MOVE_VOLUME) for hint in explanation.suggestions)
         ]
         print_explanations(offers, note)
 

@@ -301,7 +301,7 @@ class Engine:
 def describe(error: BaseException) -> str:
     """Return a readable reason for a connection error, which the libraries wrap in many layers."""
     text = str(error)
-    if isinstance(error, TimeoutError) or "timed out" in text.lower():
+    if is_timeout(error):
         return "not responding (timed out)"
     for phrase, meaning in (
         ("FileNotFoundError", _NO_SOCKET),
@@ -321,9 +321,9 @@ def is_absent(reason: str) -> bool:
     return reason.endswith((_NO_SOCKET, _REFUSED))
 
 
-def is_timeout(reason: str) -> bool:
-    """Return True if a reason from describe() means that the engine timed out."""
-    return "timed out" in reason
+def is_timeout(error: BaseException) -> bool:
+    """Return True if a connection error, however it is wrapped, is a timeout."""
+    return isinstance(error, TimeoutError) or "timed out" in str(error).lower()
 
 
 def _soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:

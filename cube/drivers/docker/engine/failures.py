@@ -129,7 +129,14 @@ def refusal(status: int, text: str) -> DriverFailed:
 
 
 def pull_failed(image: str, text: str) -> DriverFailed:
-    """Convert an image pull error to DriverFailed.
+    """Convert an image pull error to DriverFailed, with a message that names the image."""
+    failure = registry_failed(text)
+    message = f"cannot pull {image}: {failure.message}"
+    return DriverFailed(failure.code, message, transient=failure.transient)
+
+
+def registry_failed(text: str) -> DriverFailed:
+    """Convert the error of a request to a registry to DriverFailed.
 
     The failure is treated as permanent unless the error is known to be transient.
     """
@@ -138,13 +145,9 @@ def pull_failed(image: str, text: str) -> DriverFailed:
         lowered = text.lower()
         is_transient = bool(_TRANSIENT.search(lowered) or _REGISTRY_UNAVAILABLE.search(lowered))
         code = "pull_failed" if is_transient else "pull_refused"
-        return DriverFailed(code, f"cannot pull {image}: {shorten(text)}", transient=is_transient)
+        return DriverFailed(code, shorten(text), transient=is_transient)
     code, transient, hint = known
-    return DriverFailed(
-        code,
-        f"cannot pull {image}: {shorten(text)}" + (f" ({hint})" if hint else ""),
-        transient=transient,
-    )
+    return DriverFailed(code, shorten(text) + (f" ({hint})" if hint else ""), transient=transient)
 
 
 # Errors that mean the engine could not reach this node's own registry.

@@ -17,7 +17,7 @@ from cube.drivers.docker.engine.connection import (
     READ_BYTES,
     Connection,
 )
-from cube.drivers.docker.engine.engine import describe, is_timeout
+from cube.drivers.docker.engine.engine import is_timeout
 from cube.drivers.docker.engine.frames import HEADER
 
 T = TypeVar("T")
@@ -139,7 +139,7 @@ async def test_idle_stream_times_out_after_its_idle_limit() -> None:
     connection.idle_timeout_s = 0
     with pytest.raises(CONNECTION_ERRORS) as raised:
         await lines(connection)
-    assert is_timeout(describe(raised.value))
+    assert is_timeout(raised.value)
 
 
 async def test_log_stream_does_not_read_ahead_of_its_consumer() -> None:

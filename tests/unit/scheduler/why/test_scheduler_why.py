@@ -150,6 +150,7 @@ def test_each_placement_filter_rejects_the_node_and_explains_why(
     found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("unplaced", (0,))
     assert found.summary == f"1 task cannot be placed: {SUMMARIES[code]}"
+    assert found.cause == SUMMARIES[code]
     [node] = found.nodes
     assert node.node == "n"
     assert [(reason.code, reason.need, reason.have) for reason in node.reasons] == [
