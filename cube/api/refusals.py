@@ -8,7 +8,7 @@ import contextlib
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.forwarding import read_from
-from cube.api.render import explanation_view
+from cube.api.render import advice_of, explanation_view
 from cube.asyncutil.timeouts import within
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
@@ -72,7 +72,8 @@ async def refusals_here(call: Call, job: Job) -> list[ExplanationView]:
                 ExplanationKind.REFUSED,
                 f"Cube refused a connection to {_DESTINATIONS[refused]} on {where} in the last hour",
                 suggestions=_hints(call, job, group) if refused is Refused.METADATA else (),
-            )
+            ),
+            advice_of(job),
         )
         for (group, refused), numbers in sorted(slots.items())
     ]
@@ -80,8 +81,8 @@ async def refusals_here(call: Call, job: Job) -> list[ExplanationView]:
 
 def _hints(call: Call, job: Job, group: str) -> tuple[str, ...]:
     hint = (
-        f"if {group} needs it, set docker.metadata = true (in a compose file, x-cube: "
-        '{docker: {metadata: true}}), and [drivers.docker] allow = ["metadata"] on its nodes'
+        f"if {group} needs it, set groups.{group}.docker.metadata = true, and "
+        '[drivers.docker] allow = ["metadata"] on its nodes'
     )
     app = owner_of(call.state.apps, NameKind.JOB.of(job.name))
     return (hint, f"cube app grant {app} allow=metadata") if app else (hint,)

@@ -13,7 +13,7 @@ import msgspec
 
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
-from cube.compose.terms import Advice, translator
+from cube.compose.terms import Advice, advice_for
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
@@ -21,7 +21,6 @@ from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
 from cube.model.diagnostics.wording import reworded
-from cube.model.job import JobSpec
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.published_records import is_published
 from cube.model.resources import NOTHING, Resources
@@ -142,7 +141,7 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.reason,
         version.digests,
         name_of(state, version.actor),
-        tuple(exposure.notices(job.spec, version.spec, state.level)),
+        tuple(map(advice_of(job), exposure.notices(job.spec, version.spec, state.level))),
     )
 
 
@@ -171,11 +170,9 @@ def scaling_views(job: Job) -> tuple[ScalingView, ...]:
     )
 
 
-def advice_for(spec: JobSpec, format_: str) -> Advice:
+def advice_of(job: Job | None) -> Advice:
     """Return a function that rewrites advice to use the keys of the job's file format."""
-    if format_ != "compose":
-        return str
-    return translator({name: group.aliases for name, group in spec.groups.items()})
+    return str if job is None else advice_for(job.spec, job.versions[-1].format)
 
 
 def explanation_view(explanation: Explanation, advice: Advice = str) -> ExplanationView:

@@ -27,10 +27,11 @@ from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, 
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
+from cube.compose.terms import error_in_compose_terms
 from cube.compose.volume_drivers import driver_mount
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
-from cube.model.errors import BadConfig, ConfigError
+from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
     NETWORK_FS_TYPES,
@@ -256,7 +257,7 @@ def _with_dotenv(
 def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     """Read the tree into `reading`, and return Docker Compose's name for the project."""
     root = ComposeSection(reading, "", "top level", tree)
-    reading.origins["groups"] = "services"
+    reading.origins |= {"groups": "services", "cron": "x-cube.cron"}
     project, volume_prefix = _name(reading, root, chosen_name)
     reading.put(("name",), project, "name")
     services = {name: (path, inner) for path, name, inner in root.named("services")}
@@ -630,7 +631,9 @@ def _spec(reading: Reading) -> JobSpec:
         for error in bad.errors:
             path = reading.errors.at(reading.origin(error.path))
             if not any(_within(path, other) or _within(other, path) for other in taken):
-                errors.append(ConfigError(path, error.problem, error.hint))
+                # An unknown key is under `x-cube`, where the keys of a job file are the right ones.
+                reword = str if error.problem == UNKNOWN_KEY else error_in_compose_terms
+                errors.append(ConfigError(path, reword(error.problem), reword(error.hint)))
     if errors:
         more = len(errors) - ERRORS_MAX + reading.errors.more
         errors = errors[:ERRORS_MAX]

@@ -9,6 +9,7 @@ from collections import Counter
 
 import msgspec
 
+from cube.compose.terms import advice_for
 from cube.manager.host_loss import HostLoss
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
@@ -30,16 +31,8 @@ from cube.scheduler.why.empty_slots import tally
 from cube.scheduler.why.explain import explain_job
 from cube.scheduler.why.standbys import describe_other_image, reopening_commands
 
-# The keys of job files that fixes mention, with their names in compose files.
-_COMPOSE_KEYS = {
-    "count": "deploy.replicas",
-    "docker.pull": "pull_policy",
-    "mounts": "volumes",
-    "placement.constraints": "deploy.placement.constraints",
-    "placement.max_per_node": "deploy.placement.max_replicas_per_node",
-    "ports": "ports",
-    "resources": "deploy.resources.reservations",
-}
+# The keys of a group that `_FIXES` mentions.
+_KEYS = ("placement.constraints", "placement.max_per_node", "ports", "resources")
 _ROOM = "add a node, or lower {resources}"
 _FIXES: dict[str, str] = {
     Obstacle.CPU: _ROOM,
@@ -73,7 +66,7 @@ def _is_compose(job: Job) -> bool:
 
 def _key(job: Job, name: str, key: str) -> str:
     """Return the path of a group's key, in the terms of the file that the job came from."""
-    return f"services.{name}.{_COMPOSE_KEYS[key]}" if _is_compose(job) else f"groups.{name}.{key}"
+    return advice_for(job.spec, job.versions[-1].format)(f"groups.{name}.{key}")
 
 
 def _set_options(job: Job, volume: str, **options: str) -> str:
@@ -169,7 +162,7 @@ def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
 def _fix_for(after: HostLoss, job: Job, name: str, code: str, node: str) -> str:
     if code in (Obstacle.INELIGIBLE, Obstacle.DRAINING):
         return " and ".join(reopening_commands(after.state.nodes[after.state.node_names[node]]))
-    keys = {key.rpartition(".")[2]: _key(job, name, key) for key in _COMPOSE_KEYS}
+    keys = {key.rpartition(".")[2]: _key(job, name, key) for key in _KEYS}
     return _FIXES.get(code, "add a node").format(node=node, **keys)
 
 

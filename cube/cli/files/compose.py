@@ -264,7 +264,9 @@ def advice_translator(job: JobView) -> Callable[[str], str]:
         return str
     from cube.compose.terms import translator
 
-    return translator({name: spec_of(job, name).get("aliases", ()) for name in job.groups})
+    return translator(
+        job.name, {name: spec_of(job, name).get("aliases", ()) for name in job.groups}
+    )
 
 
 def override_of(file: str) -> str:

@@ -245,6 +245,7 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
 
     Report on stderr any ignored keys and any secrets or configs that would have to be stored.
     """
+    from cube.compose.terms import advice_for
     from cube.jobfile.read import parse_json, parse_toml
     from cube.model.diagnostics.warnings import warnings
     from cube.model.errors import UNKNOWN_KEY, BadConfig
@@ -272,8 +273,8 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
             has_unknown_key = any(error.problem == UNKNOWN_KEY for error in bad.errors)
             hint = "cube job init --all | less    shows every key" if has_unknown_key else ""
             raise CommandError(USAGE, f"{file} is not a valid job", problems, hint) from None
-    for warning in warnings(spec):
-        note(files.advice(f"warning: {warning}"))
+    for warning in map(advice_for(spec, format_), warnings(spec)):
+        note(f"warning: {warning}")
     return spec
 
 

@@ -383,7 +383,7 @@ class Watch:
             return CommandError(UNPLACED, what, hint=hint)
         limit = format_duration(round(self._timeout_s * 1000))
         if not describe_failures(tasks):
-            why = f"{summary(tasks)}, for less than update.min_healthy"
+            why = self.advice(f"{summary(tasks)}, for less than update.min_healthy")
             return CommandError(TIMED_OUT, f"timed out after {limit}", why, hint)
         why = self._describe_failures(tasks)
         return CommandError(

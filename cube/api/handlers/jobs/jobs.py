@@ -31,7 +31,7 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
-from cube.compose.terms import Advice
+from cube.compose.terms import Advice, advice_for
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
@@ -268,9 +268,10 @@ async def read_job(call: Call) -> _ReadJob:
             edits = edits_of(newest.edits, newest.spec, spec)
             named = {group.image for group in newest.spec.groups.values()}
             same = tuple(sorted(named - {"", call.query.get("image", "")}))
-            return found._replace(
-                notes=(*opened, *found.notes), edited=_Edited(newest, edits, same), project=""
-            )
+            advice = advice_for(spec, newest.format)
+            notes = tuple(map(advice, (*opened, *found.notes)))
+            edited = _Edited(newest, edits, same)
+            return found._replace(notes=notes, edited=edited, project="", advice=advice)
         lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
         return found._replace(notes=(*map(found.advice, (*opened, *lost)), *found.notes))
 
@@ -323,7 +324,7 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
     spec = spec_for_level(spec, state.level)
-    advice = render.advice_for(spec, COMPOSE if project else _format(call))
+    advice = advice_for(spec, COMPOSE if project else _format(call))
     found = (
         *exposure.bypasses(spec),
         *protection.stale_proxies(state, spec),
@@ -372,7 +373,7 @@ async def scale_job(call: Call) -> Reply[JobChanged]:
         raise Problem("not_found", f"job {shown(name)} has no group {shown(body.group)}")
     found = await call.find(lambda state: _check_scale(state, name, body))
     command = commands.ScaleJob(name, {body.group: body.count}, expected)
-    return _changed(call, name, await call.propose(command, data), found)
+    return _changed(call, name, await _propose(call, name, command, data), found)
 
 
 def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, ...]:
@@ -397,7 +398,13 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
         )
     scaled = {body.group: msgspec.structs.replace(groups[body.group], count=body.count)}
     spec = msgspec.structs.replace(job.spec, groups=groups | scaled)
-    return tuple(service_address.scaling_warnings(state, spec))
+    return tuple(map(render.advice_of(job), service_address.scaling_warnings(state, spec)))
+
+
+async def _propose(call: Call, name: str, command: commands.Body, data: bytes) -> Proposed:
+    """Propose a change to an existing job, and word a rejection in the keys of the job's file."""
+    with advising(render.advice_of(call.state.job_named(name))):
+        return await call.propose(command, data)
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:
@@ -406,7 +413,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
     expected = call.expected_version()
     data = await read_empty_body(call)
     command = commands.RestartJob(name, expected, asks_anew=True)
-    return _changed(call, name, await call.propose(command, data))
+    return _changed(call, name, await _propose(call, name, command, data))
 
 
 async def roll_back_job(call: Call) -> Reply[JobChanged]:
@@ -416,7 +423,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     body, data = await read_json(call, RollBackBody)
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
-    proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
+    proposed = await _propose(call, name, commands.RollBackJob(name, body.version, expected), data)
     return _changed(call, name, proposed, _newly_public(call.state, name, proposed))
 
 
@@ -426,7 +433,8 @@ def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[s
     if job is None or not isinstance(outcome, JobAccepted) or not outcome.changed:
         return ()
     old, new = job.spec_of(outcome.version - 1), job.spec_of(outcome.version)
-    return tuple(exposure.notices(old, new, state.level)) if old and new else ()
+    notices = exposure.notices(old, new, state.level) if old and new else ()
+    return tuple(map(render.advice_of(job), notices))
 
 
 async def stop_job(call: Call) -> Reply[JobChanged]:
@@ -441,7 +449,7 @@ async def start_job(call: Call) -> Reply[JobChanged]:
     """Start a job that was stopped."""
     name = call.path("job")
     data = await read_empty_body(call)
-    proposed = await call.propose(commands.StartJob(name), data)
+    proposed = await _propose(call, name, commands.StartJob(name), data)
     return _done(call, name, find_job_version(call, name), proposed)
 
 
@@ -465,7 +473,7 @@ async def explain_job(call: Call) -> Reply[WhyView]:
     found = [*found, *logins.explain_logins(call, job.spec)]
     if not call.api.cluster.log_status().quorum:
         found = without_promises(found)
-    advice = render.advice_for(job.spec, job.versions[-1].format)
+    advice = render.advice_of(job)
     explanations = tuple(render.explanation_view(explanation, advice) for explanation in found)
     explanations += tuple(await refusals(call, job))
     return call.json(

@@ -214,7 +214,7 @@ def _job_plan(
         explanations=tuple(
             render.explanation_view(explanation, advice) for explanation in own.explanations
         ),
-        others=tuple(_effect(effect) for effect in found.jobs if effect is not own),
+        others=tuple(_effect(state, effect) for effect in found.jobs if effect is not own),
         warnings=notes,
         losses=lost,
         fails=own.fails,
@@ -297,7 +297,7 @@ def _node_plan(
         node=node.name,
         action=action,
         fits=not any(effect.displaced for effect in jobs),
-        jobs=tuple(_effect(effect) for effect in jobs if effect.groups),
+        jobs=tuple(_effect(state, effect) for effect in jobs if effect.groups),
         cut=cut,
         index=state.index,
     )
@@ -345,13 +345,14 @@ def _moves(moves: tuple[Move, ...]) -> tuple[MoveView, ...]:
     )
 
 
-def _effect(effect: JobEffect) -> JobEffectView:
+def _effect(state: ClusterState, effect: JobEffect) -> JobEffectView:
+    advice = render.advice_of(state.job_named(effect.job))
     return JobEffectView(
         job=effect.job,
         groups=_groups(effect),
         moves=_moves(effect.moves),
         explanations=tuple(
-            render.explanation_view(explanation) for explanation in effect.explanations
+            render.explanation_view(explanation, advice) for explanation in effect.explanations
         ),
         displaced=effect.displaced,
         fails=effect.fails,

@@ -235,7 +235,9 @@ def _print_changes(
     style: Style, changes: Sequence[ChangeView], advice: Callable[[str], str]
 ) -> None:
     changes = [part for change in changes for part in _split_by_mount(change)]
-    paths = [advice(change.path) for change in changes]
+    paths = [
+        one.compose_key if isinstance(one.compose_key, str) else advice(one.path) for one in changes
+    ]
     width = max(map(len, paths), default=0)
     for change, label in zip(changes, paths, strict=True):
         path = f"{label:<{width}}"
@@ -265,8 +267,9 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
         what = f"{mount.get('type')} {source}".rstrip()
         return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
 
-    removed = [ChangeView(change.path, shown(item), None) for item in old if item not in new]
-    added = [ChangeView(change.path, None, shown(item)) for item in new if item not in old]
+    path, key = change.path, change.compose_key
+    removed = [ChangeView(path, shown(item), None, key) for item in old if item not in new]
+    added = [ChangeView(path, None, shown(item), key) for item in new if item not in old]
     return [*removed, *added] or [change]
 
 

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import time
+from collections.abc import Iterator
 
 import click
+from msgspec.structs import replace
 
 from cube.cli.commands.jobs.run import files_and_command, follow
 from cube.cli.commands.jobs.run_submission import retry_on_conflict
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
 from cube.client.client import Client
+from cube.client.errors import ApiProblem
 from cube.jobfile.update import GroupUpdate, updated
 from cube.model.views.jobs import JobChanged, JobView
 
@@ -90,7 +95,8 @@ def update(
         found, group = _target(settings.client, names[0], change)
         tree = json.dumps(updated(found.spec, group, change)).encode()
         again = shlex.join([f"{found.name}/{group}", *_options(change)])
-        ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
+        with _in_terms_of(found):
+            ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
     started_at = time.monotonic()
     changed = _change(settings.client, names[0], change, check_version)
     follow(settings, settings.client, changed, "submitted", began=started_at, detach=detach)
@@ -109,11 +115,34 @@ def _change(
         found, group = _target(client, name, change)
         tree = updated(found.spec, group, change)
         version = found.version if check_version is None else check_version
-        changed = client.update(tree, version, change.image or "")
+        with _in_terms_of(found):
+            changed = client.update(tree, version, change.image or "")
         _warn_about_surprises(found, group, change)
         return changed
 
     return retry_on_conflict(read_and_write, check_version)
+
+
+@contextlib.contextmanager
+def _in_terms_of(job: JobView) -> Iterator[None]:
+    """Rewrite validation errors to use the keys of the job's file.
+
+    The agent names the keys of the document that it was sent, which is never a compose file here.
+    """
+    try:
+        yield
+    except ApiProblem as problem:
+        if job.format == "compose":
+            from cube.compose.terms import error_in_compose_terms as reword
+
+            advice = advice_translator(job)
+            problem.errors = tuple(
+                replace(
+                    one, path=advice(one.path), detail=reword(one.detail), hint=reword(one.hint)
+                )
+                for one in problem.errors
+            )
+        raise
 
 
 def _warn_about_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
@@ -147,7 +176,11 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
         what = f"{name}/{group} runs a process, which has no image"
         raise CommandError(USAGE, what, hint=f"cube update {name}/{group} -- CMD...")
     if change.autoscale and "autoscale" not in spec_of(view, group):
-        hint = "add autoscale = { min = 2, max = 10, cpu = 0.7 } to the group, or to its x-cube"
+        hint = (
+            "add x-cube: {autoscale: {min: 2, max: 10, cpu: 0.7}} to the service"
+            if view.format == "compose"
+            else "add autoscale = { min = 2, max = 10, cpu = 0.7 } to the group"
+        )
         raise CommandError(USAGE, f"{name}/{group} is not autoscaled", hint=hint)
     if change.count is not None and "autoscale" in spec_of(view, group):
         hint = f"cube update {name}/{group} --min {max(1, change.count)}"

@@ -194,5 +194,28 @@ async def test_suggestions_for_a_compose_job_use_its_keys() -> None:
         api.cluster.explanations = [found]
         why: Json = await api.get("/v1/jobs/shop/why")
         assert why["explanations"][0]["suggestions"] == [
-            "in the compose file, set services.my_web.deploy.replicas = 1"
+            "in the compose file, set services.my_web.deploy.replicas: 1"
         ]
+
+
+async def test_warnings_about_an_edit_of_a_compose_job_use_its_keys() -> None:
+    async with served() as api:
+        await post(api, "/v1/jobs", 201, SHARING)
+        shown: Json = await api.get("/v1/jobs/shop")
+        shown["spec"]["groups"]["my-web"]["count"] = 3
+        async with api.client.post("/v1/jobs?edit=true", json=shown["spec"]) as response:
+            changed: Json = await read(response, 200)
+    assert any(one.startswith("services.my_web.volumes: ") for one in changed["warnings"])
+
+
+async def test_notices_about_a_rollback_of_a_compose_job_use_its_keys() -> None:
+    file = b"{name: shop, services: {web: {image: nginx, ports: [%s]}}}"
+    async with served() as api:
+        await post(api, "/v1/jobs", 201, file % b"'8080:80'")
+        await post(api, "/v1/jobs", 200, file % b"")
+        versions: Json = await api.get("/v1/jobs/shop/versions")
+        async with api.client.post("/v1/jobs/shop/rollback", json={"version": 1}) as response:
+            changed: Json = await read(response, 200)
+    [notice] = changed["warnings"]
+    assert notice.startswith("services.web.ports: ")
+    assert [text for one in versions["items"] for text in one["exposes"]] == [notice]

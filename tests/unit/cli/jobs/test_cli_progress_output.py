@@ -28,7 +28,6 @@ from cube.cli.waiting import rollout
 from cube.cli.waiting.progress import Lines
 from cube.cli.waiting.rollout import Watch
 from cube.client.errors import ApiProblem
-from cube.compose.terms import to_compose_terms
 from cube.model.views.answers import ProblemView
 from cube.model.views.jobs import GroupCounts, JobView
 from cube.model.views.nodes import DriverView
@@ -158,29 +157,6 @@ def test_scale_down_is_done_once_surplus_tasks_have_stopped() -> None:
 def test_wait_for_job_does_not_expect_a_completed_task_to_be_running() -> None:
     once = msgspec.structs.replace(job(2), groups={"g": GroupCounts(count=2, completed=1)})
     assert is_done(once, [task(0), task(1, "completed")])
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ('in the job file: groups.vote.ports.80.host = "any" (now 8080): a free one',
-         "in the compose file: services.vote.ports: leave out 8080, and any free port is taken"),
-        ("groups.vote.ports.80.publish: port 80/tcp is published by job shop",
-         "services.vote.ports: port 80/tcp is published by job shop"),
-        ('in the job file: groups.web.networks = ["blog", "shop"]',
-         "in the compose file: services.web.networks: add shop, an external network"),
-        ("groups.web.docker.init", "services.web.init"),
-        ("groups.web", "services.web"),
-        ('groups.a-b.resources.memory = "4GiB" (now 9GiB)',
-         'services.a-b.deploy.resources.reservations.memory = "4GiB" (now 9GiB)'),
-        ("groups.web.update.order: has no effect", "services.web.deploy.update_config: has no effect"),
-        ("groups.web.mounts[0]: belongs to root", "services.web.volumes: belongs to root"),
-        ("groups.web.on_partition: x", "services.web.x-cube.on_partition: x"),
-        ("2 groups. web", "2 groups. web"),
-    ],
-)  # fmt: skip
-def test_hints_use_compose_key_names_for_compose_files(text: str, expected: str) -> None:
-    assert to_compose_terms(text) == expected
 
 
 def test_waiting_for_a_stopped_job_fails(capsys: pytest.CaptureFixture[str]) -> None:

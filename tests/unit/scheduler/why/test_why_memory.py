@@ -28,7 +28,7 @@ def test_oom_kills_are_reported_with_the_limit_and_the_setting_to_change() -> No
     (hint,) = explanation.suggestions
     assert hint == ('in the job file, set groups.web.resources.memory_max = "128MiB" (now "64MiB")')
     assert to_compose_terms(hint) == (
-        "in the compose file, set services.web.deploy.resources.limits.memory = "
+        "in the compose file, set services.web.deploy.resources.limits.memory: "
         '"128MiB" (now "64MiB")'
     )
     world.report(task, RUN)

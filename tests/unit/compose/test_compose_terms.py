@@ -1,0 +1,111 @@
+"""Tests that advice and errors about a compose job use the keys of a compose file."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cube.compose.keys import SECTIONS, Support
+from cube.compose.terms import to_compose_terms, translator
+from cube.jobfile import keys
+from tests.unit.compose.composing import service_errors
+
+ADVICE = translator("my-shop", {"my-db": ["my_db"]})
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (
+            'in the job file: groups.vote.ports.80.host = "any" (now 8080): a free one',
+            "in the compose file: services.vote.ports: leave out 8080, and any free port is taken",
+        ),
+        (
+            'in the job file: groups.web.networks = ["blog", "shop"]',
+            "in the compose file: services.web.networks: add shop, an external network",
+        ),
+        (
+            'groups.a-b.resources.memory = "4GiB" (now 9GiB)',
+            'services.a-b.deploy.resources.reservations.memory: "4GiB" (now 9GiB)',
+        ),
+        ("groups.vote.ports.80.publish: is taken", "services.vote.ports: is taken"),
+        ("groups.web.mounts[0]: belongs to root", "services.web.volumes: belongs to root"),
+        ("groups.my-db", "services.my_db"),
+        ("groups.groups.count", "services.groups.deploy.replicas"),
+        ("groups.web.env.A", "services.web.environment.A"),
+        ("groups.web.ulimits.nofile", "services.web.ulimits.nofile"),
+        ("groups.web.docker", "services.web"),
+        ("groups.web.docker.init", "services.web.init"),
+        ("groups.web.docker.metadata = true", "services.web.x-cube.docker.metadata: true"),
+        ("groups.web.update.order", "services.web.deploy.update_config.order"),
+        ("groups.web.update.deadline", "services.web.x-cube.update.deadline"),
+        ("groups.web.restart.delay", "services.web.deploy.restart_policy.delay"),
+        ("groups.web.on_partition: x", "services.web.x-cube.on_partition: x"),
+        ("less than update.min_healthy", "less than deploy.update_config.monitor"),
+        ("volumes.my-shop_data.max_loss: x", "volumes.data.x-cube.max_loss: x"),
+        ("volumes.my_shop_data.external", "volumes.data.external"),
+        ('volumes."a.b".standby', "volumes.a.b.x-cube.standby"),
+        ('add standby = "10s" to the volume', 'add standby: "10s" to the volume'),
+        ("cron.schedule", "x-cube.cron.schedule"),
+    ],
+)
+def test_advice_is_translated_once(text: str, expected: str) -> None:
+    assert ADVICE(text) == expected
+    assert ADVICE(expected) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "2 groups. web",
+        "https://groups.example.com",
+        "groups.example.com is taken",
+        "docker.io/nginx",
+        "/run/docker.pid",
+        "docs/volumes.md#large-volumes",
+        '[drivers.docker] allow = ["bind"]',
+    ],
+)
+def test_text_that_only_resembles_a_key_is_unchanged(text: str) -> None:
+    assert ADVICE(text) == text
+
+
+def group_keys() -> list[str]:
+    tables = ("docker", "placement", "resources", "restart", "update")
+    inner = [
+        f"{table}.{key}" for table in tables for key in keys.SECTIONS[f"groups.X.{table}"].keys
+    ]
+    return [*(key for key in keys.GROUP.keys if key not in tables), *inner]
+
+
+@pytest.mark.parametrize("key", group_keys())
+def test_every_key_of_a_group_becomes_a_key_that_the_compose_reader_honours(key: str) -> None:
+    path = to_compose_terms(f"groups.web.{key}").removeprefix("services.web.")
+    if path != f"x-cube.{key}":
+        section, _, last = path.rpartition(".")
+        assert SECTIONS[section or "service"][last].support is Support.HONOURED
+
+
+@pytest.mark.parametrize(
+    ("tree", "expected"),
+    [
+        ({"scale": 2, "x-cube": {"at_most_one": True}}, "deploy.replicas: 1"),
+        ({"deploy": {"mode": "global", "replicas": 2}}, " deploy.replicas"),
+        ({"mem_limit": "10m", "mem_reservation": "20m"}, "deploy.resources.reservations.memory: "),
+        ({"x-cube": {"autoscale": {}}}, "max: 10"),
+        ({"x-cube": {"time_limit": "1h"}}, "x-cube.one_shot: true"),
+        ({"restart": "always", "x-cube": {"one_shot": True}}, 'restart: "always"'),
+        ({"network_mode": "host", "x-cube": {"internal": True}}, " network_mode"),
+        ({"x-cube": {"checks": {"type": "tcp"}}}, "write a list"),
+    ],
+)
+def test_validation_error_uses_compose_keys(tree: dict[str, Any], expected: str) -> None:
+    found = "\n".join(service_errors(tree).values())
+    assert expected in found
+    assert " = " not in found
+
+
+def test_validation_error_quotes_a_value_unchanged() -> None:
+    found = service_errors({"x-cube": {"on_partition": "count = 1"}})
+    assert '"count = 1"' in found["services.web.x-cube.on_partition"]
