@@ -221,7 +221,7 @@ def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
         raise DriverFailed(
             "owner_not_allowed",
             f"{file.value.ref}: to set its owner {uid}:{gid}, the agent must run as root; leave out "
-            'uid and gid, and set mode = "0444"',
+            'uid and gid, and set mode to "0444"',
             transient=False,
         )
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)

@@ -333,13 +333,13 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
         table.error(
             "cpu_max",
             f"{cpu_max / 1000:g} is less than cpu = {resources.cpu_milli / 1000:g}",
-            "cpu is what is reserved, cpu_max the limit",
+            "raise the limit, or reserve less",
         )
     if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
         table.error(
             "memory_max",
             f"{memory_max} bytes are less than memory = {resources.memory_bytes}",
-            "memory is what is reserved, memory_max the limit",
+            "raise the limit, or reserve less",
         )
     is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN
     if driver is DriverName.DOCKER and is_too_small and table.ok("memory_max"):

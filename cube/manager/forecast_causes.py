@@ -284,7 +284,9 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
 def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: VolumeSet) -> Cause:
     state, lead = after.state, f"{subject} has no standby"
     if limit := standby_limit(state, found):
-        return Cause(f"{lead}: {limit}, which is the limit", 'set standby = "off" for some volumes')
+        return Cause(
+            f"{lead}: {limit}, which is the limit", 'set standby to "off" for some volumes'
+        )
     home = state.nodes[found.node_id].facts.advertise
     obstacles = {
         node.name: move_obstacles(state, found, node, after.now_ms)

@@ -190,7 +190,7 @@ def test_unprivileged_agent_rejects_files_that_must_be_owned_by_another_user(
     monkeypatch.setattr(os, "geteuid", lambda: 4321)
     monkeypatch.setattr(task_files, "_is_agent_owned", lambda _: True)
     files = TaskFiles(NODE, "docker", [memory])
-    with pytest.raises(DriverFailed, match=r'mode = "0444"') as caught:
+    with pytest.raises(DriverFailed, match=r'mode to "0444"') as caught:
         _ = files.write(launch(file("/a")), (101, 101))
     assert caught.value.code == "owner_not_allowed"
     with pytest.raises(DriverFailed):

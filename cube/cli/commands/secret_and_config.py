@@ -80,6 +80,8 @@ def _set_command(kind: str) -> click.Command:
             note(f"redeploying the jobs that use it: {', '.join(changed.jobs)}{others}")
             note(f"cube deployment watch {changed.jobs[0]} shows the progress")
         elif changed.version == 1:
+            declared = f"{kind}s: {{{name}: {{external: true}}}}"
+            note(f"in a compose file: {declared}, and {kind}s: [{name}] in the service")
             note(f'in a job file: mounts = [ {{ type = "{kind}", source = "{name}" }} ]')
 
     set_.help = (

@@ -153,7 +153,7 @@ def check_network(client: Client, mode: str) -> None:
         raise DriverFailed(
             "network_missing",
             f"this node has no network {mode}; run docker network create {mode} there, or change "
-            "docker.network_mode",
+            "network_mode",
             transient=False,
         ) from None
 

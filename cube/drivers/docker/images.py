@@ -250,8 +250,8 @@ class Images:
         if launch.docker.pull == "never":
             raise DriverFailed(
                 MISSING,
-                f"application {launch.app} has not pulled {reference} on this node and docker.pull "
-                f"is never; {grant}",
+                f"application {launch.app} has not pulled {reference} on this node and the pull "
+                f"policy is never; {grant}",
                 transient=False,
             )
         try:
@@ -287,8 +287,8 @@ class Images:
             manual_reference = pinned(source, digest) if source else reference
             raise DriverFailed(
                 IMAGE_ABSENT,
-                f"image {reference} is not on this node and docker.pull is never; "
-                f"run docker pull {manual_reference} there, or set docker.pull to missing",
+                f"image {reference} is not on this node and the pull policy is never; "
+                f"run docker pull {manual_reference} there, or set the policy to missing",
                 transient=False,
             )
         if source and not self._registry.address():

@@ -128,7 +128,9 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
         for status in (BackupStatus.MISSING, BackupStatus.LATE, BackupStatus.FAILING)
     )
     if not state.settings.volumes.repository:
-        hint = 'set cube cluster settings volume_repository=ADDRESS, or backup = "off" in the job'
+        hint = (
+            'set cube cluster settings volume_repository=ADDRESS, or the volume\'s backup to "off"'
+        )
         return [f"{_subject(missing)} not backed up; {hint}"] if missing else []
     warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
     if others := failing[FAILURES_SHOWN_MAX:]:

@@ -68,7 +68,7 @@ _TEXTS = {
     FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again}"),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
-        "raise the volume's pause_max in the job file, or try again at a quieter time",
+        "raise the volume's pause_max, or try again at a quieter time",
     ),
     FailureCode.BEFORE_FAILED: (
         "the volume's before command failed ({detail})",

@@ -239,11 +239,11 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         salvage = describe_salvage(state, standby)
         return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
     if standby is None and (limit := standby_limit(state, watched.volume_set)):
-        return f'{limit}, which is the limit; set standby = "off" for some volumes'
+        return f'{limit}, which is the limit; set standby to "off" for some volumes'
     if standby is None:
         return (
             f"no host other than that of {watched.home} can run its tasks; add a node or make room "
-            'on one, or set standby = "off" for the volume'
+            'on one, or set standby to "off" for the volume'
         )
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)

@@ -78,7 +78,7 @@ def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
         return [
             f"{base}.autoscale.cpu: a task reserves only {reserved_milli / 1000:g} cores, so the "
             f"target is {target_milli / 1000:g} cores; reserve what a busy task should use, with "
-            "resources.cpu or deploy.resources.reservations.cpus"
+            "resources.cpu"
         ]
     return []
 

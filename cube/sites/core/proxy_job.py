@@ -228,13 +228,13 @@ def _why_missing(state: ClusterState) -> _Problem:
         holders = state.published.get(port_key(port, Protocol.TCP))
         if holders:
             name = state.jobs[holders[0]].name
-            hint = f"leave publish = {port} out of {name}, or ingress out of this job"
+            hint = f"leave port {port} out of {name}, or ingress out of this job"
             return (f"port {port} of every node is job {name}'s", (), (hint,))
     for job in sorted(state.jobs.values(), key=lambda job: job.id):
         for group in job.spec.groups.values() if job.listed else ():
             for port_spec in group.ports.values():
                 if port_spec.protocol is Protocol.TCP and port_spec.host in (HTTP_PORT, HTTPS_PORT):
-                    hint = f"leave host = {port_spec.host} out of {job.name}"
+                    hint = f"leave port {port_spec.host} out of {job.name}"
                     return (f"port {port_spec.host} of hosts is job {job.name}'s", (), (hint,))
     return (f"job {INGRESS_JOB}, which serves sites, is not there yet", (), ())
 

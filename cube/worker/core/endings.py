@@ -273,7 +273,7 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
             observation.reason, observation.message, code, oom_killed=observation.oom_killed
         )
     if observation.oom_killed:
-        limit = f" (memory_max is {format_size(memory_max_bytes)})"
+        limit = f" (the limit is {format_size(memory_max_bytes)})"
         where = f"{OUT_OF_MEMORY}{limit}" if memory_max_bytes else f"the node is {OUT_OF_MEMORY}"
         # Any other exit code means that the OOM killer only killed child processes, perhaps long
         # ago.

@@ -122,7 +122,7 @@ async def test_cached_image_tag_is_updated_from_registry_only_when_pull_policy_i
 ) -> None:
     image = f"{store.address}/app:1"
     first = store.push("app", "1", "one")
-    with pytest.raises(DriverFailed, match=r"pull is never") as failed:
+    with pytest.raises(DriverFailed, match=r"policy is never") as failed:
         await rig.driver.prepare(launch_with_image(rig, image, pull="never"))
     assert (failed.value.code, failed.value.transient) == ("image_absent", False)
     assert store.pulled == []

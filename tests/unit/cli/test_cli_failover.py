@@ -387,7 +387,7 @@ async def test_copies_of_a_standby_are_not_listed_as_unused_and_cannot_be_remove
     api.local_tasks.volumes[name] = True
     assert name not in (await cube(api, "volume ls")).out
     done = await cube(api, f"volume rm {name} --node n1 --yes")
-    assert 'standby = "off"' in done.err and name in api.local_tasks.volumes
+    assert 'standby to "off"' in done.err and name in api.local_tasks.volumes
 
 
 def test_application_sees_only_the_standbys_and_failovers_of_its_own_volumes() -> None:

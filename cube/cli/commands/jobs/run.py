@@ -201,7 +201,7 @@ def _check_file_alone(
         raise CommandError(
             USAGE,
             "--memory, --memory-max and --cpu cannot be combined with a file",
-            hint="set resources.memory, memory_max and cpu of the group in the file",
+            hint="set them in the file: deploy.resources in a compose file, or resources in a job file",
         )
 
 

@@ -32,7 +32,7 @@ NO_RUNTIME = "containerd is not running"
 # (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("invalid reference format", "image_invalid", False, "write it as registry/name:tag"),
-    ("no such image", "image_missing", False, "docker pull it on the node, or set docker.pull"),
+    ("no such image", "image_missing", False, "docker pull it on the node, or change the pull policy"),
     ("manifest unknown", "image_missing", False, "check the image's name and tag"),
     ("manifest for .* not found", "image_missing", False, "check the image's name and tag"),
     ("pull access denied", "image_missing", False, "not found, or login required"),

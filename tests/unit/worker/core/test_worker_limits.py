@@ -40,7 +40,7 @@ def test_oom_kill_without_a_limit_is_attributed_to_node_memory() -> None:
         task_id=TaskId("t"), attempt=1, state=RunState.EXITED, exit_code=137, oom_killed=True
     )
     assert cause_of(observation).message == "killed: the node is out of memory"
-    assert cause_of(observation, 64 << 20).message == "killed: out of memory (memory_max is 64 MiB)"
+    assert cause_of(observation, 64 << 20).message == "killed: out of memory (the limit is 64 MiB)"
     survived = msgspec.structs.replace(observation, exit_code=3)
     assert cause_of(survived).message == (
         "exited with code 3; a process of it had been killed: the node is out of memory"
