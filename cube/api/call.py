@@ -604,7 +604,11 @@ def _query(request: web.Request, route: Route) -> Mapping[str, str]:
         if name not in known:
             hint = did_you_mean(name, known)
             if not hint:
-                hint = f"available: {', '.join(sorted(known))}" if known else "it knows none"
+                hint = (
+                    f"available: {', '.join(sorted(known))}"
+                    if known
+                    else "this route has no parameters"
+                )
             raise Problem("unknown_parameter", f"unknown parameter {name[:64]!r}", hint=hint)
         if name in query:
             raise Problem("bad_parameter", f"{name} is given more than once")

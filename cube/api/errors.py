@@ -37,10 +37,10 @@ CODES: Mapping[str, tuple[int, str]] = {
     "no_route": (404, "Unknown route"),
     "method_not_allowed": (405, "Method not allowed"),
     "body_timeout": (408, "Timed out while reading the body"),
-    "refused": (409, "Conflict with the state of the cluster"),
+    "refused": (409, "Conflict with the cluster's state"),
     "ambiguous": (409, "Ambiguous name"),
     "key_reused": (409, "Idempotency key already used for another request"),
-    "limit": (409, "Limit of the cluster reached"),
+    "limit": (409, "Cluster limit reached"),
     "not_leader": (409, "This node is not the leader"),
     "conflict": (412, "Version does not match"),
     "too_large": (413, "Body too large"),
@@ -186,7 +186,7 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
 
 
 def _error_message(error: Exception) -> str:
-    return str(error) or "the node did not say why"
+    return str(error) or "the node gave no reason"
 
 
 def _http_problem(error: web.HTTPException) -> Problem:
@@ -201,7 +201,7 @@ def _http_problem(error: web.HTTPException) -> Problem:
         hint = f"use {allowed}"
     elif error.status == 404:
         detail = "unknown path"
-        hint = "GET /v1/status is one; docs/api.md lists the others"
+        hint = "GET /v1/status, or see docs/api.md for all routes"
     elif error.status == 413:
         detail = "the body is too large for this route"
     return Problem(code, detail, hint=hint, headers=headers)

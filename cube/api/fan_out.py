@@ -76,7 +76,7 @@ async def _ask(call: Call, node: Node, path: str, shape: type[T], timeout_s: flo
             if upstream.status == 404:
                 return None
             if upstream.status != 200:
-                raise Unavailable(f"the node answered with HTTP status {upstream.status}")
+                raise Unavailable(f"the node returned HTTP status {upstream.status}")
             return msgspec.json.decode(await forwarding.read_short(upstream), type=shape)
     except (TimeoutError, Problem, aiohttp.ClientError, msgspec.DecodeError):
         raise Unavailable(SILENT) from None

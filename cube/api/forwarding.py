@@ -293,5 +293,5 @@ async def read_short(upstream: aiohttp.ClientResponse) -> bytes:
     async for piece in upstream.content.iter_any():
         body += piece
         if len(body) > ANSWER_BYTES_MAX:
-            raise Problem("node_unreachable", "the node's answer is too long")
+            raise Problem("node_unreachable", "the node's response is too large")
     return bytes(body)

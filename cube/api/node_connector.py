@@ -57,4 +57,4 @@ class NodeConnector(aiohttp.TCPConnector):
             raise BadPacket(f"{address} presented no certificate")
         node_id = self._peer(ssl_object).node_id
         if node_id not in self._nodes_at(address):
-            raise BadPacket(f"node {node_id} answers at {address}, which is not its address")
+            raise BadPacket(f"node {node_id} responded at {address}, which is not its address")

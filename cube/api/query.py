@@ -55,7 +55,7 @@ def words(query: Mapping[str, str], name: str, known: Sequence[str]) -> frozense
         return None
     values = [value.strip() for value in text.split(",")]
     if len(values) > WORDS_MAX:
-        raise Problem("bad_parameter", f"{name} has more than {WORDS_MAX} words")
+        raise Problem("bad_parameter", f"{name} has more than {WORDS_MAX} values")
     for value in values:
         if value not in known:
             hint = did_you_mean(value, known) or f"expected one of: {', '.join(known)}"
@@ -80,7 +80,7 @@ def cursor_of(query: Mapping[str, str], decoder: msgspec.msgpack.Decoder[Place])
     except (binascii.Error, ValueError, msgspec.MsgspecError):
         raise Problem(
             "bad_parameter",
-            "invalid cursor: this list did not return it",
+            "invalid cursor: it was not returned by this list",
             hint="leave it out to start from the beginning",
         ) from None
 

@@ -81,7 +81,7 @@ def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
     message, hint, headers = problem.detail, problem.hint, {**VERSION, **problem.headers}
     if problem.status == 401:
         host = request.headers.get("Host", "")
-        message += f"; try: docker login {host}, any user name, and an API token as the password"
+        message += f"; try: docker login {host} with any user name and an API token as the password"
         hint = ""
         headers["WWW-Authenticate"] = BASIC
     error = _Error(word, message, {"hint": hint} if hint else {})

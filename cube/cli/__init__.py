@@ -10,7 +10,7 @@ import sys
 # threshold (the default is 700), it ends before the first collection.
 ALLOCATIONS_PER_COLLECTION = 100_000
 _USE_WSL = """\
-error: cube does not run on Windows itself
+error: cube does not run natively on Windows
   why: it needs the terminals, signals and file modes of Linux or macOS
   try: wsl --install    then use WSL: install and run cube in its Linux shell
 """

@@ -48,7 +48,7 @@ def parse_at(text: str, now: datetime.datetime) -> str | datetime.datetime:
         return now - parse_duration_ms(text) * _MILLISECOND
     raise CommandError(
         USAGE,
-        f"--at: {text[:80]!r} is neither a time nor the id of a backup",
+        f"--at: {text[:80]!r} is neither a time nor a backup id",
         hint="--at 02:00    --at '2026-01-31 02:00'    --at 2h    --at 3fa9c1d2",
     )
 
@@ -85,8 +85,8 @@ def utc_time(at: str | None) -> str:
 def diverged_warnings(copies: Sequence[SetAsideView]) -> list[str]:
     """Return a warning for each of the first few copies that a failover set aside."""
     return [
-        f"{copy.reference} on {copy.node_name} is the only copy of the writes that the failover of "
-        f"{utc_time(copy.at)} gave up; to read them while {copy.node_name} is up: {copy.open_command}"
+        f"{copy.reference} on {copy.node_name} is the only copy of the writes lost in the failover at "
+        f"{utc_time(copy.at)}; to read them while {copy.node_name} is up: {copy.open_command}"
         for copy in copies
         if copy.replaced_by == "failover" and not copy.lossless
     ][:HINTS_MAX]

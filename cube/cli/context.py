@@ -182,9 +182,7 @@ class Settings(Options):
             try:
                 changed = sync_ca_file(Path(path), client.ca_ids, lambda: client.ca().certificates)
             except OSError as error:
-                changed = (
-                    f"cannot write {path}, and the cluster has another CA soon: {error.strerror}"
-                )
+                changed = f"cannot save the cluster's new CA to {path}: {error.strerror}"
             if changed:
                 note(changed)
 
@@ -210,14 +208,17 @@ def _warn_of_quorum(client: Client) -> None:
 
 
 GLOBAL_OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
-    (("--addr",), {"metavar": "URL", "help": "Address of an agent; several, separated by commas."}),
+    (("--addr",), {"metavar": "URL", "help": "Agent address, or a comma-separated list."}),
     (("--token",), {"metavar": "TOKEN", "help": "API token (CUBE_TOKEN)."}),
-    (("--token-file",), {"metavar": "FILE", "help": "File with the API token; - asks for it."}),
+    (
+        ("--token-file",),
+        {"metavar": "FILE", "help": "Read the API token from FILE; - prompts for it."},
+    ),
     (("--cacert",), {"metavar": "FILE", "help": "The cluster's CA, ca.crt (CUBE_CACERT)."}),
-    (("--context",), {"metavar": "NAME", "help": "A cluster of `cube login` (CUBE_CONTEXT)."}),
+    (("--context",), {"metavar": "NAME", "help": "Saved cluster to use (CUBE_CONTEXT)."}),
     (
         ("-o", "--output"),
-        {"type": click.Choice(FORMATS), "help": "Output format; wide: every column."},
+        {"type": click.Choice(FORMATS), "help": "Output format; wide shows all columns."},
     ),
     (("--no-color",), {"is_flag": True, "help": "Do not use colors (NO_COLOR)."}),
     (("--timeout",), {"metavar": "TIME", "help": "How long to wait, such as 30s."}),

@@ -122,9 +122,9 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
                 code,
                 TOKEN_REQUIRED,
                 "" if problem.detail == TOKEN_REQUIRED else problem.detail,
-                "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
-                "cube token create  lets an operator, or root on any node, make one; if the data\n"
-                "                   directory has an operator-token that was removed, delete it first",
+                "cube login HOST    prompts for a token and saves it; or use CUBE_TOKEN or --token-file\n"
+                "cube token create  creates one, as an operator or as root on any node; if the data\n"
+                "                   directory has a revoked operator-token file, delete it first",
             )
         case _:
             pass
@@ -149,7 +149,7 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
         return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:
-        why += "\nwith an API token or a CA, nothing is sent unencrypted unless the address says http://"
+        why += "\nwith an API token or a CA, nothing is sent unencrypted unless the address starts with http://"
     hint = _hint(error, has_address=has_address)
     return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
 
@@ -160,12 +160,12 @@ def _ssh_hint(url: str, cause: str) -> str:
     destination = parse_destination(url)
     port = f" -p {destination.port}" if destination.port else ""
     ssh = f"ssh{port} {destination.user}{'@' if destination.user else ''}{destination.host}"
-    other_port = f"cube login ssh://{destination}/PORT    if the agent has another --http port"
+    other_port = f"cube login ssh://{destination}/PORT    if the agent uses a different --http port"
     return {
-        SSH_MISSING: "install OpenSSH's client, such as the package openssh-client",
+        SSH_MISSING: "install the OpenSSH client (the package openssh-client)",
         SSH_NO_AGENT: f"{ssh} systemctl status cube\n{other_port}",
         NO_HTTPS: f"{other_port}; agents with --insecure cannot be reached through ssh",
-        UNKNOWN_CA: f"cube login {url}    keeps the address, the CA and a token",
+        UNKNOWN_CA: f"cube login {url}    saves the address, the CA and a token",
     }.get(cause, f"{ssh}    checks the connection, and asks about an unknown host key")
 
 
@@ -181,16 +181,16 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
         return f"cube --addr {plain} …    for agents with --insecure, such as those of cube dev"
     causes = {cause for _, cause in error.causes}
     if RAFT in causes:
-        return f"{first.host}:{PORT_DEFAULT}    the API's port, unless --http says otherwise"
+        return f"{first.host}:{PORT_DEFAULT}    the default API port (set by --http)"
     if causes & {SPEAKS_TLS, UNKNOWN_CA}:
         port = "" if first.port == PORT_DEFAULT else f":{first.port}"
         login = f"cube login {first.host}{port}"
         service = (
-            "" if has_address or not is_service_here() else "sudo cube …    as root of this host\n"
+            "" if has_address or not is_service_here() else "sudo cube …    as root on this host\n"
         )
         return (
-            f"{service}{login}    shows whose it is, and keeps address, CA and token\n"
-            f"{'cube --cacert FILE …':<{len(login)}}    with ca.crt of a node's data directory"
+            f"{service}{login}    shows the CA, and saves it with the address and a token\n"
+            f"{'cube --cacert FILE …':<{len(login)}}    with ca.crt from a node's data directory"
         )
     if not has_address:
         from cube.cli.install.systemd import NAME, UNIT
@@ -199,9 +199,9 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
             return f"systemctl status {NAME}    shows why this host's agent is not running"
         return (
             "cube dev           start a temporary cluster on this machine\n"
-            "cube login HOST    use a cluster elsewhere"
+            "cube login HOST    use a remote cluster"
         )
-    hint = "cube context show         which cluster is asked, and why\n"
+    hint = "cube context show         shows which cluster is used, and why\n"
     if first.port != PORT_DEFAULT and CONNECTION_CLOSED in causes:
-        return f"{hint}cube --addr {first.host}:{PORT_DEFAULT} …   the usual port of the API"
-    return f"{hint}cube --addr HOST:PORT …   another node of the cluster; several, comma-separated"
+        return f"{hint}cube --addr {first.host}:{PORT_DEFAULT} …   the default API port"
+    return f"{hint}cube --addr HOST:PORT …   another node, or a comma-separated list of nodes"

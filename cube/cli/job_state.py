@@ -147,7 +147,7 @@ def rollout_summary(found: DeploymentView) -> str:
     groups = found.groups.values()
     done = f"{sum(group.healthy for group in groups)} of {sum(group.desired for group in groups)}"
     if found.awaits_promotion:
-        return f"canaries of v{found.version} are healthy and wait to be promoted: {done}"
+        return f"canaries of v{found.version} are healthy and awaiting promotion: {done}"
     if found.status == "paused":
         return f"rollout of v{found.version} is paused: {done}"
     return f"rolling out v{found.version}: {done}"

@@ -37,7 +37,7 @@ def find_group(client: Client, name: str) -> tuple[JobView, str]:
             raise problem from None
     if group not in view.groups:
         near = difflib.get_close_matches(group, view.groups, n=1)
-        known = f"did you mean {near[0]}?" if near else f"it has {', '.join(view.groups)}"
+        known = f"did you mean {near[0]}?" if near else f"available: {', '.join(view.groups)}"
         raise CommandError(
             NOT_FOUND if group else USAGE, f"{view.name} has no group {group!r}", hint=known
         )

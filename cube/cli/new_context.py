@@ -21,7 +21,7 @@ from cube.client.transport import parse_address
 
 def check_context_name(name: str | None) -> None:
     if name is not None and not NAME.fullmatch(name):
-        raise CommandError(USAGE, f"invalid name of a context: {name}")
+        raise CommandError(USAGE, f"invalid context name: {name}")
 
 
 def save_context(
@@ -84,7 +84,7 @@ def _new_context(
             FORBIDDEN,
             "unknown API token for this cluster",
             problem.detail,
-            "cube token create    on a node of the cluster makes one",
+            "cube token create    creates one; run it on a cluster node",
         ) from None
     chosen = name or _choose_name(contexts, status.cluster_name, status.cluster_id, addresses[0])
     known = contexts.get(chosen)
@@ -92,7 +92,7 @@ def _new_context(
         loss = (
             f"it belongs to another cluster, at {known.addresses[0]}, whose token would be deleted"
         )
-        hint = "another name for --context, or the same command with --yes"
+        hint = "a different --context name, or the same command with --yes"
         confirm(f"replace context {chosen}", [loss], yes=yes, hint=hint)
         known = None
     context = Context(
@@ -135,6 +135,6 @@ def _choose_name(contexts: Contexts, cluster_name: str, cluster_id: str, address
             return candidate
     raise CommandError(
         CONFLICT,
-        f"{cluster_name} and {host} are contexts of other clusters already",
+        f"the context names {cluster_name} and {host} are already used for other clusters",
         hint=f"cube login {address} --context NAME",
     )

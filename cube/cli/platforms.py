@@ -24,7 +24,7 @@ def require_node_support(command: str) -> None:
     except ImportError:
         raise CommandError(
             FAILED,
-            f"`cube {command}` needs the library immutables",
-            "from Python 3.14 on, it must be compiled, so it is installed only on request",
-            "pipx install --force '.[agent]'    in Cube's clone; needs gcc and python3-dev",
+            f"`cube {command}` needs the immutables library",
+            "on Python 3.14 and later, it must be compiled, so it is installed only on request",
+            "pipx install --force '.[agent]'    in a clone of Cube; needs gcc and python3-dev",
         ) from None

@@ -32,7 +32,9 @@ def warn(client: Client) -> None:
         )
         hint = "start their agents again; if they are lost permanently: cube cluster recover"
     else:
-        note("no quorum: no voter is the leader")
-        hint = "wait for an election; if none ends, check that voters reach each other's Raft port"
-    note("  the cluster is read-only; states of nodes and tasks may be out of date")
+        note("no quorum: no leader has been elected")
+        hint = (
+            "wait for an election; if it fails, check that voters can reach each other's Raft port"
+        )
+    note("  the cluster is read-only; node and task states may be out of date")
     note(f"  try: {hint}")

@@ -128,8 +128,8 @@ SECTIONS: dict[str, dict[str, Entry]] = {
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 _CANNOT_WRITE = (errno.ENOSPC, errno.EIO, errno.EBADF)
 MOVED = {
-    "manager": "Cube has one process, the same on every host: cube agent",
-    "worker": "Cube has one process, the same on every host: cube agent",
+    "manager": "Cube has no separate manager or worker; run `cube agent` on every host",
+    "worker": "Cube has no separate manager or worker; run `cube agent` on every host",
 }
 
 

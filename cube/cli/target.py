@@ -58,7 +58,7 @@ def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) ->
             NOT_FOUND,
             f"there is no context {name}",
             f"known: {known}" if known else "",
-            "cube login HOST    makes one",
+            "cube login HOST    creates one",
         )
     if given:
         uses_context = context is not None and (

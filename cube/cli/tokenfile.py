@@ -45,7 +45,7 @@ def validate_token(token: str) -> str:
     if not (stripped and stripped.isascii() and stripped.isprintable()):
         raise CommandError(
             USAGE,
-            "the API token contains characters that no token has",
-            hint="copy it again; cube token create    makes another one",
+            "the API token contains invalid characters",
+            hint="copy the token again, or create a new one with `cube token create`",
         )
     return stripped

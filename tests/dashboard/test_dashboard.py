@@ -73,7 +73,7 @@ async def test_dashboard_shows_an_unhealthy_task_and_lets_the_user_scale_a_job(
         world.report(
             first, TaskState.RUNNING, health=Health.UNHEALTHY, message="GET :80/ answered 503"
         )
-        await expect_headline(page, "One thing needs a look.")
+        await expect_headline(page, "One problem needs attention.")
         await expect(page.locator(".attention")).to_contain_text("shop.web.0 is unhealthy")
 
         await page.keyboard.press("g")
@@ -97,7 +97,7 @@ async def test_dashboard_shows_an_unhealthy_task_and_lets_the_user_scale_a_job(
         await expect(page.get_by_role("link", name="shop.web.4")).to_be_visible()
 
         await page.get_by_role("button", name="Stop…").click()
-        await expect(page.locator("dialog")).to_contain_text("on test will end")
+        await expect(page.locator("dialog")).to_contain_text("on test will stop")
         await page.keyboard.press("Escape")
         await expect(page.locator("dialog")).to_have_count(0)
         assert c.StopJob("shop") not in api.cluster.proposed
@@ -123,7 +123,7 @@ async def test_editing_env_variable_in_dashboard_creates_job_version_that_can_be
         assert job is not None and job.version == 2
         assert job.spec.groups["web"].env["LOG_LEVEL"] == "debug"
 
-        await versions.get_by_role("button", name="Roll back to it").click()
+        await versions.get_by_role("button", name="Roll back to this version").click()
         await page.locator("dialog").get_by_role("button", name="Roll back").click()
         await expect(versions).to_contain_text("v3")
 
@@ -139,7 +139,7 @@ async def test_drain_dialog_shows_a_preview_of_what_the_drain_will_do(tmp_path: 
         await page.get_by_role("button", name="Drain…").click()
         await expect(page.locator("dialog")).to_contain_text("will move to other nodes")
         await page.get_by_role("button", name="Drain off-2", exact=True).click()
-        await expect(page.get_by_role("button", name="Take tasks again")).to_be_visible()
+        await expect(page.get_by_role("button", name="Accept tasks again")).to_be_visible()
         world.settle()
         await expect(page.locator("main")).to_contain_text("No tasks run here.")
 

@@ -80,10 +80,10 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         api.local_tasks.volumes |= {"wiki_data": True, "old": True}
         await page.goto(f"http://{api.address}/ui/jobs/wiki")
         await page.get_by_role("button", name="Remove…").click()
-        await expect(page.get_by_label("These stay")).to_contain_text("volume wiki_data on off-1")
+        await expect(page.get_by_label("Not deleted")).to_contain_text("volume wiki_data on off-1")
         await page.get_by_label("Also delete").check()
         await expect(page.get_by_label("Deleted permanently")).to_contain_text("config wiki_old")
-        await expect(page.get_by_label("These stay")).to_contain_text("wiki_motd: it is external")
+        await expect(page.get_by_label("Not deleted")).to_contain_text("wiki_motd: it is external")
         await page.get_by_role("button", name="Remove wiki").click()
         await expect(page.get_by_role("status")).to_contain_text("once its tasks have stopped")
         assert "wiki_data" in api.local_tasks.volumes

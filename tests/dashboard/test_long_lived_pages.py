@@ -73,11 +73,11 @@ async def _check_failover_while_node_has_no_leader(browser: DashboardBrowser) ->
 
         api.cluster.leader = None
         await page.evaluate(SET_HIDDEN_JS, False)
-        moved = page.get_by_text("This page now asks")
+        moved = page.get_by_text("This page is now connected to")
         await expect(moved).to_contain_text("off-2")
         # Only the other node knows about this change.
         rest.report(_task(rest, "shop.web.0"), TaskState.RUNNING, health=Health.UNHEALTHY)
-        await expect_headline(page, "One thing needs a look.")
+        await expect_headline(page, "One problem needs attention.")
 
         api.cluster.leader = "off-1"
         await page.evaluate(SET_HIDDEN_JS, False)

@@ -129,7 +129,7 @@ async def test_drain_dialog_names_the_volumes_that_move_along(tmp_path: Path) ->
     async with open_dashboard(shop(), tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/nodes/off-1")
         await page.get_by_role("button", name="Drain…").click()
-        await expect(page.locator("dialog")).to_contain_text("Volumes that move along: shop_db.")
+        await expect(page.locator("dialog")).to_contain_text("Volumes that will move too: shop_db.")
         await expect(page.locator("dialog")).not_to_contain_text("cannot move")
 
 

@@ -61,9 +61,7 @@ def _reject_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
     """
     job = state.job_named(name)
     if job is not None and (not book_id or job.spec.meta.get(BOOK_ID) != book_id):
-        raise Problem(
-            "refused", f"there is already a job {name}", hint="give the task another Name"
-        )
+        raise Problem("refused", f"job {name} already exists", hint="use a different Name")
 
 
 async def list_book_tasks(call: Call) -> Reply[list[Json]]:

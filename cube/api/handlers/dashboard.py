@@ -84,7 +84,7 @@ async def show_file(call: Call) -> web.StreamResponse:
         return await show_page(call)
     release, name = match.groups()
     if name not in _FILES:
-        raise Problem("not_found", "unknown file of the dashboard")
+        raise Problem("not_found", "unknown dashboard file")
     body, content_type = _FILES[name]
     # A page opened before an upgrade may request an old file. Serve the current version, uncached.
     return _answer(call, body, content_type, _CACHE_FOREVER if release == _RELEASE else "no-cache")

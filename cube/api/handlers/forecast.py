@@ -126,7 +126,7 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str
     parts = []
     if hosts and (jobs := _jobs_down(hosts[0], is_already=True)):
         verb = "is" if len(jobs) == 1 else "are"
-        parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} {verb} down already")
+        parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} {verb} already down")
     if down := {
         host.node: names for host in hosts if (names := _jobs_down(host, is_already=False))
     }:

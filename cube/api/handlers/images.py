@@ -139,7 +139,7 @@ async def remove_image(call: Call) -> Reply[ImageRemoved]:
     repository, reference = split(name)
     if not reference:
         hint = f"DELETE /v1/images/{shown(repository)}:TAG"
-        raise Problem("invalid", "name a tag or a digest", hint=hint)
+        raise Problem("invalid", "a tag or digest is required", hint=hint)
     if not call.is_repeatable:
         await call.find(lambda _: _find(call))
     known = call.state.repositories.get(repository)
@@ -170,7 +170,7 @@ def _find(call: Call) -> tuple[Repository, PushedImage | None]:
         raise Problem(
             "not_found",
             f"this cluster has no image {shown(text)}",
-            hint=f"{name} has {', '.join(newest[:HINT_TAGS_MAX]) or 'no tags'}",
+            hint=f"tags of {name}: {', '.join(newest[:HINT_TAGS_MAX]) or 'none'}",
         )
     return repository, image
 

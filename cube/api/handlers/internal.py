@@ -163,7 +163,7 @@ async def bootstrap(call: Call) -> web.Response:
         sealed = call.api.peers.bootstrap_sealed(nonce)
         return web.Response(body=sealed, content_type="application/octet-stream")
     if call.api.access.tokens and not _is_node(call):
-        raise Problem("bad_request", "nonce is required, because the answer is encrypted")
+        raise Problem("bad_request", "nonce is required, because the response is encrypted")
     return call.json(call.api.peers.bootstrap())
 
 
@@ -202,7 +202,7 @@ def check_own(call: Call, node_id: str) -> None:
     """Raise Problem if the calling node claims to act for a different node."""
     identity = call.identity
     if identity.kind is CallerKind.NODE and identity.actor != f"node:{node_id}":
-        raise Problem("forbidden", f"{identity.actor} cannot speak for node {node_id}")
+        raise Problem("forbidden", f"{identity.actor} cannot act on behalf of node {node_id}")
 
 
 def _redirect_to_leader(call: Call, why: str) -> Problem:

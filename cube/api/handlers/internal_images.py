@@ -96,7 +96,7 @@ async def send_task_image(call: Call) -> web.StreamResponse:
         if one.source == here and (not is_node or call.actor == f"node:{one.target}")
     )
     if group is None or not group.image or not is_wanted or call.api.volumes is None:
-        raise Problem("not_found", "this node has no such task with a standby on the caller")
+        raise Problem("not_found", "no such task on this node has a standby on the calling node")
     have = call.query.get("have", "")
     archive = await call.api.volumes.image_archive(canonical(group.image), have)
     if archive is None:

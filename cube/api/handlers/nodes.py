@@ -130,8 +130,8 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
     if node.id == cluster.node_id():
         raise Problem(
             "refused",
-            f"this request went to {node.name} itself, which must not see the new keys and tokens",
-            hint="the same command with --addr of another node",
+            f"this request was sent to {node.name}, which must not see the new keys and tokens",
+            hint="the same command with --addr set to another node",
         )
     status = cluster.log_status()
     voters = {voter.address for voter in status.voters}
@@ -161,7 +161,7 @@ def _check_removable(call: Call, node: Node) -> None:
     if node.may_be_removed:
         why = removal_blocker(node, state.tasks_of_node(node.id), state.jobs.get, call.api.now_ms())
         if why:
-            raise Problem("refused", why, hint="try again then")
+            raise Problem("refused", why, hint="wait until the task has stopped, and try again")
 
 
 async def drain_node(call: Call) -> Reply[NodeChanged]:

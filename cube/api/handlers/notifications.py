@@ -125,7 +125,7 @@ async def add_target(call: Call) -> Reply[NotifyTargetChanged]:
     """Add a notification target. Its URL is stored as a secret, and is never shown again."""
     body, _ = await read_json(call, TargetBody)
     if not TARGET_NAME.fullmatch(body.name):
-        raise invalid("name", f"the name of a target has {TARGET_NAME_ACCEPTED}")
+        raise invalid("name", f"invalid target name; use {TARGET_NAME_ACCEPTED}")
     service = _scheme(body)
     if not body.heartbeat and (failure := await _sender(call).check(body.url)):
         if failure.error in (SendError.INVALID, SendError.LOCAL):
@@ -144,7 +144,7 @@ def _scheme(body: TargetBody) -> str:
     """Return the scheme of a well-formed URL. The Problem for any other URL never quotes it."""
     url = body.url
     if len(url) > URL_CHARS_MAX:
-        raise invalid("url", f"must have at most {URL_CHARS_MAX} characters")
+        raise invalid("url", f"must be at most {URL_CHARS_MAX} characters")
     if not url.isprintable() or " " in url:
         raise invalid("url", "must be one URL without spaces; write a space as %20")
     scheme, separator, _ = url.lower().partition("://")

@@ -96,7 +96,7 @@ async def show_config_value(call: Call) -> web.StreamResponse:
     version = stored.at(number) if number else stored.newest
     if version is None:
         available = ", ".join(str(entry.version) for entry in stored.versions)
-        raise Problem("not_found", f"{stored.ref} has no version {number}; it has {available}")
+        raise Problem("not_found", f"{stored.ref} has no version {number}; available: {available}")
     return web.Response(
         body=version.data,
         content_type=BYTES,
@@ -171,9 +171,9 @@ async def _store(
     call: Call, kind: StoredKind, name: str, value: bytes, sent: bytes
 ) -> Reply[StoredChanged]:
     if not is_name(kind, name):
-        raise invalid("name", f"invalid name: a {kind.value}'s name has {NAME_ACCEPTED}")
+        raise invalid("name", f"invalid {kind.value} name; use {NAME_ACCEPTED}")
     if len(value) > kind.bytes_max:
-        raise invalid("value", f"has {len(value)} bytes; at most {kind.bytes_max} are accepted")
+        raise invalid("value", f"is {len(value)} bytes; the limit is {kind.bytes_max}")
     expected = call.expected_version()
     data, fingerprint = value, b""
     if kind is StoredKind.SECRET:

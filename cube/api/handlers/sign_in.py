@@ -26,7 +26,7 @@ async def make_code(call: Call) -> Reply[SignInCode]:
         return call.json(SignInCode("", 0))
     authorization = call.request.headers.get("Authorization")
     if call.identity.kind is CallerKind.NODE or authorization is None:
-        raise Problem("refused", "only who has an API token can sign in a browser")
+        raise Problem("refused", "an API token is required to create a sign-in link")
     code = call.api.sign_ins.make(format_api_token(token_of(authorization)), call.api.now_ms())
     if site := call.state.settings.ingress.dashboard_site:
         code = f"{call.api.cluster.node_id()}_{code}"  # the site may lead to any node
@@ -42,15 +42,17 @@ async def sign_in(call: Call) -> Reply[SignedIn]:
         try:
             return await ask(call, issuer, "/v1/sign-in", "POST", data=data)
         except Problem:  # its message would tell a stranger the node's address
-            raise Problem("unavailable", "the node that made this link does not respond") from None
+            raise Problem(
+                "unavailable", "the node that created this link is not responding"
+            ) from None
     now_ms = call.api.now_ms()
     token = call.api.sign_ins.take(body.code[-CODE_CHARS:], now_ms)
     if token is None:
         raise Problem(
-            "refused", "this link was used already, or is too old", hint="cube ui opens a new one"
+            "refused", "this link has expired or was already used", hint="cube ui opens a new one"
         )
     try:
         _ = identify(f"Bearer {token}", None, call.state.trust, now_ms)
     except Problem:
-        raise Problem("refused", "the API token of this link was removed, or has expired") from None
+        raise Problem("refused", "this link's API token has expired or was removed") from None
     return call.json(SignedIn(token))

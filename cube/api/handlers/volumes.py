@@ -270,7 +270,7 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
     if name in names:
         raise Problem(
             "refused",
-            f"{node.name} has two copies of volume {name}; name one",
+            f"{node.name} has two copies of volume {name}; specify which one",
             hint=f"cube volume rm {current} --node {node.name}    (the current data)\n"
             f"cube volume rm {name}{ORIGINAL_SUFFIX} --node {node.name}    (older data)",
         )

@@ -20,7 +20,7 @@ class Lane(enum.StrEnum):
     LOGS = "log streams"
     # counted separately, because a single job log stream reads from many tasks at once
     READERS = "task logs"
-    TAILS = "requests for many last lines"
+    TAILS = "requests for long log tails"
     HOPS = "log connections to other nodes"
     EXEC = "exec sessions"
     TUNNELS = "forwarded connections"

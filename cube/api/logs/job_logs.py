@@ -222,7 +222,7 @@ class _TaskSources:
             self._has_warned = True
             merged.add_notice(
                 here,
-                f"{len(left_out)} older tasks are left out: at most {TASKS_MAX} of a node are read at "
+                f"{len(left_out)} older tasks are omitted: at most {TASKS_MAX} per node are read at "
                 "once; choose a group or a version",
             )
         if is_first:
@@ -361,7 +361,9 @@ class JobOutput:
                         self._reserve_tail(slot, newest)
                 if newest.is_cut and newest.bytes_max > SMALL_TAIL_BYTES:
                     here = self._cluster.state().name_of_node(self._here)
-                    text = "older lines are left out, because they are too large; ask for all lines"
+                    text = (
+                        "older lines are too large and were omitted; request all lines to see them"
+                    )
                     self._merged.add_notice(here, text)
                 yield newest.take()
 
@@ -375,7 +377,7 @@ class JobOutput:
         except Problem as problem:
             newest.limit_to(SMALL_TAIL_BYTES)
             here = self._cluster.state().name_of_node(self._here)
-            self._merged.add_notice(here, f"older lines are left out: {problem}")
+            self._merged.add_notice(here, f"older lines are omitted: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the full output of each new task.
@@ -494,9 +496,9 @@ async def _raise_remote_error(upstream: aiohttp.ClientResponse) -> None:
     try:
         problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
-        raise Unavailable(f"the node answered with HTTP status {upstream.status}") from None
+        raise Unavailable(f"the node returned HTTP status {upstream.status}") from None
     if problem.code == "no_route":
-        raise Unavailable("the node's release is too old for this")
+        raise Unavailable("the node's version of Cube is too old for this request")
     if problem.code != "not_found":
         raise Unavailable(problem.detail)
 
@@ -517,7 +519,7 @@ async def _lines_of(pieces: AsyncIterator[bytes]) -> AsyncGenerator[Batch, None]
                 yield None
                 lines = []
         except msgspec.MsgspecError as error:
-            raise Unavailable(f"the node sent a line that cannot be read: {error}") from None
+            raise Unavailable(f"the node sent an invalid line: {error}") from None
         if len(rest) > JSON_LINE_BYTES_MAX:
             raise Unavailable("the node sent a line that is too long")
         if lines:

@@ -59,7 +59,9 @@ async def show_logs(call: Call) -> web.StreamResponse:
     wanted = read_query(call)
     is_json = "json" in (query.words(call.query, "format", FORMATS) or ())
     if is_json and wanted.timestamps:
-        raise Problem("bad_parameter", "timestamps is for format=text: lines of JSON have times")
+        raise Problem(
+            "bad_parameter", "timestamps requires format=text; JSON lines include the time"
+        )
     task = find_placed_task(call.state, call.path("task"))
     if task is None:
         row = find_task(call.state, call.api.slots, call.path("task"))
@@ -117,7 +119,7 @@ def read_since_ms(text: str, now_ms: int, name: str = "since") -> int:
         raise Problem(
             "bad_parameter",
             f"{name}: {error}",
-            hint="write 10m, 2026-01-31T12:00:00Z or Unix seconds",
+            hint="use 10m, 2026-01-31T12:00:00Z or Unix seconds",
         ) from None
 
 

@@ -37,8 +37,8 @@ def _example(text: str) -> Schema:
 
 
 PATHS: Mapping[str, tuple[str, Schema]] = {
-    "deployment": ("Id of a deployment, or name of a job: its newest.", _example("shop.v2")),
-    "image": ("Repository, or one image of it: `NAME:TAG`, `NAME@DIGEST`.", _example("shop/web:2")),
+    "deployment": ("Deployment id, or a job name for its newest deployment.", _example("shop.v2")),
+    "image": ("Repository, or a single image: `NAME:TAG`, `NAME@DIGEST`.", _example("shop/web:2")),
     "job": ("Name of a job.", _example("shop")),
     "apps.name": ("Name of an application.", _example("shop")),
     "configs.name": ("Name of a config.", _example("nginx.conf")),
@@ -49,48 +49,51 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "volumes.name": ("Name of a volume.", _example("data")),
     "volume": ("Name of a volume; `NAME@NODE` if several nodes have one.", _example("shop_db")),
     "operation": ("Id of a move, backup or restore.", _example("3fa9c1d27b")),
-    "node": ("Name or id of a node, or the first characters of its id.", _example("n1")),
+    "node": ("Name, id or id prefix of a node.", _example("n1")),
     "port": ("Number or name of a TCP port of the task.", _example("5432")),
     "service": ("Name of a service: `JOB.GROUP.PORT`.", _example("shop.web.http")),
     "task": (
-        "Name of a task (the newest in its slot), its id, or the first characters of that.",
+        "Name of a task (the newest in its slot), its id, or an id prefix.",
         _example("shop.web.0"),
     ),
 }
 
 QUERIES: Mapping[str, tuple[str, Schema]] = {
     # Parameters common to all reads
-    "consistent": ("1: see every change that was committed before, on any node.", _FLAG),
+    "consistent": ("1: include every change that was already committed on any node.", _FLAG),
     "min_index": (
-        "Wait until this node has this index (`X-Cube-Index` of an earlier answer).",
+        "Wait until the node has reached this index (`X-Cube-Index` from an earlier response).",
         _INDEX,
     ),
-    "index": ("Answer once the state has moved past this index, or `wait` is over.", _INDEX),
-    "wait": ("How long to wait for a change: 30s unless set, at most 5m. Requires `index`.", _WAIT),
+    "index": ("Respond when the state has moved past this index, or when `wait` expires.", _INDEX),
+    "wait": ("How long to wait for a change: 30s by default, at most 5m. Requires `index`.", _WAIT),
     "limit": (
-        "The most items to return.",
+        "Maximum number of items to return.",
         {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX, "default": LIMIT_DEFAULT},
     ),
-    "cursor": ("`next` of the page before.", _TEXT),
+    "cursor": ("The `next` value from the previous page.", _TEXT),
     # Route-specific parameters
-    "checks": ("0: without the answers of its health checks.", {**_FLAG, "default": 1}),
+    "checks": ("0: omit the health check results.", {**_FLAG, "default": 1}),
     "current_at": (
-        "Skip tasks that were already replaced or completed at this time (written like `since`).",
+        "Skip tasks that were already replaced or completed at this time (same format as `since`).",
         _example("0s"),
     ),
     "edit": (
-        "1: a change of the newest version, which keeps its origin and its other images.",
+        "1: edit the newest version, keeping its origin and its other images.",
         _FLAG,
     ),
     "confidential": ("From now on, do not let viewers read any version of this config.", _FLAG),
-    "except": ("Do not update this job, though it uses the value.", _TEXT),
+    "except": ("Do not update this job, even though it uses the value.", _TEXT),
     "failed": (
-        "The kept output of failed attempts. The default is `include` with `since`, or else `omit`.",
+        "Whether to show the output of failed attempts. Default: `include` with `since`, else `omit`.",
         {"type": "string", "enum": [member.value for member in Failed]},
     ),
     "failure": ("Only the failed attempt with this id, or those of the task with this id.", _TEXT),
     "follow": ("1: stay connected for new output.", _FLAG),
-    "events.follow": ("0: end after the events that this node remembers.", {**_FLAG, "default": 1}),
+    "events.follow": (
+        "0: stop after the events that this node has buffered.",
+        {**_FLAG, "default": 1},
+    ),
     "services.format": (
         "`prometheus`: a document for `http_sd_configs`.",
         enum_list_schema(LIST_FORMATS),
@@ -102,7 +105,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
     "inputs_changed": ("The job's secrets, configs or images will change too.", _FLAG),
     "accept_defaults": (
-        "Submit a compose file although some of its variables have no value.",
+        "Submit a compose file even if some of its variables have no value.",
         _FLAG,
     ),
     "adopt": ("Take over these volumes from Docker Compose: `NAME,NAME`.", _TEXT),
@@ -111,14 +114,14 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         enum_list_schema(["compose"]),
     ),
     "group": ("Only tasks of this group.", _TEXT),
-    "image": ("With `edit`: the image that the change names.", _TEXT),
-    "job": ("Only of this job.", _TEXT),
-    "latest": ("1: only the newest of each job.", _FLAG),
+    "image": ("With `edit`: the image that the edit specifies.", _TEXT),
+    "job": ("Only items that belong to this job.", _TEXT),
+    "latest": ("1: only each job's newest deployment.", _FLAG),
     "node": ("Only tasks on this node.", _TEXT),
-    "only_refusals": ("1: only the connections that the answering node has refused.", _FLAG),
-    "move.node": ("The node to move the volume to. Default: its standby's.", _example("n2")),
+    "only_refusals": ("1: only the connections that the responding node has refused.", _FLAG),
+    "move.node": ("The node to move the volume to. Default: its standby's node.", _example("n2")),
     "restore.node": ("The node to restore the volume on.", _TEXT),
-    "import.node": ("The node to put the data on. Default: the volume's.", _TEXT),
+    "import.node": ("The node to put the data on. Default: the volume's node.", _TEXT),
     "import.size": ("The data's size in bytes, to check that the node has room.", _TEXT),
     "compose-volumes.project": ("The Compose project whose anonymous volumes to list.", _TEXT),
     "compose-volumes.volumes": ("The named volumes to look for: `NAME,NAME`.", _TEXT),
@@ -126,29 +129,32 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "at": ("Use the newest backup that is not after this time (RFC 3339).", _TEXT),
     "snapshot": ("Use the backup whose id begins with this text.", _TEXT),
     "volumes": ("Measure only the volumes with these names in the engine: `NAME,NAME`.", _TEXT),
-    "project": ("The Compose project's name, if the body does not give it.", _TEXT),
+    "project": ("The Compose project's name, if the body does not specify it.", _TEXT),
     "origin": (
         "Where the job comes from: `command`, `api` or `files PROJECT`.",
         {"type": "string", "default": "api", "examples": ["files shop"]},
     ),
-    "prefix": ("Only jobs whose names begin like this.", _TEXT),
-    "brief": ("1: only the verdict, which may be an earlier one in a large cluster.", _FLAG),
+    "prefix": ("Only jobs whose names start with this prefix.", _TEXT),
+    "brief": ("1: only the verdict, which may be cached in a large cluster.", _FLAG),
     "dry_run": ("1: choose the task and the port, but do not connect.", _FLAG),
     "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
     "retired": (
-        "1: instead, the volumes of removed jobs, and those that no version mounts.",
+        "1: list only the volumes of removed jobs, and volumes that no version mounts.",
         _FLAG,
     ),
     "logs.since": (
-        "Only output since then: an age, a time (RFC 3339) or Unix seconds.",
+        "Only output since this time: an age, a time (RFC 3339) or Unix seconds.",
         _example("10m"),
     ),
-    "requests.since": ("Only requests since then, written as for logs.", _example("10m")),
+    "requests.since": (
+        "Only requests since this time, in the same format as for logs.",
+        _example("10m"),
+    ),
     "requests.tail": ("Only the last requests: a number or `all`.", _LINES),
     "requests.task_tail": ("Only the last requests of each node.", {**_INDEX, "maximum": TAIL_MAX}),
     "requests.group": ("Only requests to the sites of this group.", _TEXT),
     "events.since": (
-        "Begin after this event (id or index), or with those of this age.",
+        "Start after this event (id or index), or with the events from this long ago.",
         _example("10m"),
     ),
     "slot": ("Only tasks in this slot.", _INDEX),
@@ -160,8 +166,8 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     ),
     "stream": ("Only these streams.", enum_list_schema(STREAMS)),
     "logs.tail": ("Only the last lines: a number or `all`.", _LINES),
-    "events.tail": ("Begin with the last events, so many.", _INDEX),
-    "logs.version": ("Only of tasks of this version; 0: of all.", {**_INDEX, "default": 0}),
+    "events.tail": ("Start with this many recent events.", _INDEX),
+    "logs.version": ("Only tasks of this version; 0: all versions.", {**_INDEX, "default": 0}),
     "task_tail": ("Only the last lines of each task.", {**_INDEX, "maximum": TAIL_MAX}),
     "timestamps": ("1: begin each line with its time.", _FLAG),
     "topic": ("Only events of these topics.", enum_list_schema(TOPICS)),
@@ -172,11 +178,11 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
 
 HEADERS: Mapping[str, tuple[str, Schema]] = {
     "Idempotency-Key": (
-        "Any text of your own. A request that is repeated with the same key is applied only once.",
+        "A unique string. A request that is repeated with the same key is applied only once.",
         {"type": "string", "pattern": "^[!-~]{1,128}$", "examples": ["deploy-4711"]},
     ),
-    "If-Match": ("Change this version or nothing (412).", _VERSION),
-    "If-None-Match": ("`*`: create it, or change nothing (412).", {"const": "*"}),
+    "If-Match": ("Fail with 412 unless this is the current version.", _VERSION),
+    "If-None-Match": ("`*`: fail with 412 if the job already exists.", {"const": "*"}),
     "Last-Event-ID": (
         "Resume after this event.",
         {"type": "string", "pattern": r"^[0-9]{1,18}(\.[0-9]{1,10})?$"},
@@ -185,16 +191,16 @@ HEADERS: Mapping[str, tuple[str, Schema]] = {
 
 ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "X-Cube-Index": (
-        "The index at which the state was read: `min_index` of your next read.",
+        "The index at which the state was read. Pass it as `min_index` in your next read.",
         _INDEX,
     ),
-    "X-Cube-Node": ("Id of the node that answered.", _TEXT),
+    "X-Cube-Node": ("Id of the node that responded.", _TEXT),
     "X-Cube-Quorum": (
-        "`no`: no quorum, so the answer may be out of date.",
+        "`no`: no quorum, so the response may be out of date.",
         {"enum": ["yes", "no"]},
     ),
     "X-Cube-Time": ("The cluster's time, in milliseconds since 1970.", {"type": "integer"}),
-    "X-Request-Id": ("Of this request, as in the agent's log; yours, if you sent one.", _TEXT),
+    "X-Request-Id": ("The request's id in the agent's log. If you send an id, it is used.", _TEXT),
 }
 
 

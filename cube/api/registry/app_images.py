@@ -72,7 +72,7 @@ class AppImageCheck:
                 for first in range(0, len(piece), STEP_BYTES):
                     await self._in_thread(hasher.update, piece[first : first + STEP_BYTES])
         except KeyError:
-            raise Unavailable(f"no node that responds has {digest}") from None
+            raise Unavailable(f"none of the responding nodes has {digest}") from None
         self._remaining_bytes -= hasher.unpacked_bytes
         if len(self._diff_ids) >= DIFF_IDS_MAX:
             del self._diff_ids[next(iter(self._diff_ids))]

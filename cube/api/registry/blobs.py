@@ -91,7 +91,7 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
     if first >= end:
         raise Refusal(
             "SIZE_INVALID",
-            f"the blob has {size} bytes, not {header[:60]}",
+            f"cannot serve the range {header[:60]}: the blob is {size} bytes",
             {"Content-Range": f"bytes */{size}"},
             status=416,
         )
@@ -116,7 +116,7 @@ async def _read(blobs: ClusterBlobs, digest: str, first: int, end: int) -> Async
         async for piece in blobs.read(digest, first, end - 1):
             yield piece
     except KeyError:
-        raise Unavailable(f"no node that responds has {digest}") from None
+        raise Unavailable(f"none of the responding nodes has {digest}") from None
 
 
 async def _send_file(
@@ -228,7 +228,7 @@ async def cancel_upload(call: Call) -> web.StreamResponse:
 async def delete_blob(call: Call) -> web.StreamResponse:
     """Reject DELETE /v2/{name}/blobs/{digest}, because other images may need the blob."""
     raise Refusal(
-        "UNSUPPORTED", "blobs cannot be deleted; they go when no image of the cluster needs them"
+        "UNSUPPORTED", "blobs cannot be deleted; they are removed when no image uses them"
     )
 
 
@@ -239,7 +239,7 @@ def _upload(call: Call) -> tuple[str, int]:
     if size is None:
         raise Refusal(
             "BLOB_UPLOAD_UNKNOWN",
-            "unknown upload: it is over, or began on another node; send the blob again",
+            "unknown upload: it has ended, or was started on another node; send the blob again",
         )
     return upload, size
 
@@ -248,7 +248,7 @@ def _upload(call: Call) -> tuple[str, int]:
 def _exclusive(call: Call, upload: str) -> Iterator[None]:
     """Reserve the upload for this request. Raise `Refusal` if another request is using it."""
     if upload in call.api.pushes.uploads:
-        raise Refusal("BLOB_UPLOAD_INVALID", "another request is still sending to this upload")
+        raise Refusal("BLOB_UPLOAD_INVALID", "another request is still writing to this upload")
     call.api.pushes.uploads.add(upload)
     try:
         yield
@@ -281,7 +281,7 @@ async def _append(call: Call, upload: str) -> int:
 
 async def _finish(call: Call, upload: str, name: str, digest: str) -> web.StreamResponse:
     if not await blobs_of(call).finish(upload, digest):
-        raise Refusal("DIGEST_INVALID", f"what was sent is not {digest}")
+        raise Refusal("DIGEST_INVALID", f"the uploaded content does not match {digest}")
     if call.identity.app:
         call.api.pushes.sent_blobs.append((call.identity.app, digest))
     return _created_response(name, digest)
@@ -302,7 +302,9 @@ async def received(call: Call) -> AsyncIterator[bytes]:
                 part = await content.read(missing)
         except TimeoutError:
             raise Problem(
-                "body_timeout", f"nothing came for {timeout_s:g}s", headers={"Connection": "close"}
+                "body_timeout",
+                f"no data received for {timeout_s:g}s",
+                headers={"Connection": "close"},
             ) from None
         except web.RequestPayloadError as error:
             raise Refusal("SIZE_INVALID", f"the body is incomplete: {error}") from None

@@ -197,7 +197,7 @@ async def read_manifest(blobs: ClusterBlobs, blob: Blob) -> bytes:
     try:
         return b"".join([piece async for piece in blobs.read(blob.digest)])
     except KeyError:
-        raise Unavailable(f"no node that responds has {blob.digest}") from None
+        raise Unavailable(f"none of the responding nodes has {blob.digest}") from None
 
 
 # Listing tags, repositories and referrers

@@ -45,7 +45,7 @@ async def put_manifest(call: Call) -> web.StreamResponse:
     digest = digest_of(data)
     is_tag = ":" not in reference
     if not is_tag and reference != digest:
-        raise Refusal("DIGEST_INVALID", f"what was sent is {digest}, not {reference}")
+        raise Refusal("DIGEST_INVALID", f"the manifest's digest is {digest}, not {reference}")
     manifest = _parsed(data, media_type(call))
     parts = _Parts(blobs, call.may_read_blob, AppImageCheck(call) if call.identity.app else None)
     await parts.add(manifest, data)
@@ -121,7 +121,7 @@ class _Parts:
         """Record a blob. Raise `Refusal` if the image has too many blobs."""
         self.found[blob.digest] = blob
         if len(self.found) > BLOBS_MAX:
-            raise Refusal("MANIFEST_INVALID", f"an image has at most {BLOBS_MAX} blobs")
+            raise Refusal("MANIFEST_INVALID", f"an image can have at most {BLOBS_MAX} blobs")
 
     async def add(
         self, manifest: Manifest, data: bytes, platform: str = "", depth: int = 1
@@ -178,6 +178,6 @@ class _Parts:
         if found.size_bytes != one.size:
             raise Refusal(
                 "MANIFEST_INVALID",
-                f"{one.digest} has {found.size_bytes} bytes, not {one.size} as the manifest says",
+                f"{one.digest} is {found.size_bytes} bytes, but the manifest specifies {one.size}",
             )
         return True

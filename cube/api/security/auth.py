@@ -242,7 +242,7 @@ def identify_by_ticket(
         )
     record = _record(ticket.token, trust, now_ms)
     if not record.key:
-        raise Problem("behind", "this node has not received this token yet", hint="ask again")
+        raise Problem("behind", "this node has not received this token yet", hint="try again")
     if access.signer is None or not presented.is_signed(access.signer, record.key):
         raise Problem("forbidden", "the ticket is not signed with the token that it names")
     return _user(record, ticket.by, ticket.remote)
@@ -272,7 +272,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
             raise Problem(
                 "forbidden",
                 f"{identity.actor} is limited to application {identity.app}, "
-                "and this concerns the whole cluster",
+                "but this request requires cluster-wide access",
                 hint="use a token that was created without --app",
                 actor=identity.actor,
             )
@@ -293,7 +293,7 @@ _ROLE_REQUIREMENTS: Mapping[Role, str] = {
     Role.VIEWER: "reading anything but metrics and scrape targets requires a viewer's token",
     Role.DEPLOYER: "changing jobs and images requires a deployer's token",
     Role.OPERATOR: "this requires an operator's token",
-    Role.NODE: "this is for nodes of the cluster only",
+    Role.NODE: "only cluster nodes can use this route",
 }
 
 

@@ -189,12 +189,12 @@ def check_browser(
             return ""
         if host is not None and is_nodes_page(origin):
             return origin
-        raise Problem("foreign_origin", f"pages of {origin[:100]!r} may not use this API")
+        raise Problem("foreign_origin", f"pages from {origin[:100]!r} may not use this API")
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and (
         # users may follow a link from another site to the dashboard
         headers.get("Sec-Fetch-Mode") != "navigate"
     ):
-        raise Problem("foreign_origin", "pages of other sites may not use this API")
+        raise Problem("foreign_origin", "pages from other sites may not use this API")
     return ""
 
 

@@ -22,7 +22,7 @@ def check_route(request: web.BaseRequest, path: str) -> None:
     is_for_users = path == "/" or path.startswith(("/ui", "/v1/"))
     if DASHBOARD_HEADER in request.headers and (not is_for_users or "/internal/" in path):
         hint = "use a node's own address"
-        raise Problem("not_found", "the dashboard's site does not have this route", hint=hint)
+        raise Problem("not_found", "this route is not available on the dashboard's site", hint=hint)
 
 
 def client_address(request: web.BaseRequest, state: ClusterState, here: NodeId) -> str:

@@ -9,6 +9,6 @@
     if (target.tagName !== "SCRIPT") return;
     sessionStorage.setItem(KEY, tries + 1);
     if (tries < TRIES) setTimeout(() => location.reload(), 300 * (tries + 1));
-    else document.body.textContent = "This page could not be loaded completely. Is the node still there?";
+    else document.body.textContent = "This page could not be loaded completely. Check that the node is reachable.";
   }, true);
 })();

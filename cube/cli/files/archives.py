@@ -66,7 +66,7 @@ class BoundedMember(tarfile.TarInfo):
 
 
 def _sparse_file_error(name: str) -> ArchiveRefused:
-    return ArchiveRefused(f"{name[:200]!r} has holes: a few bytes would fill this disk")
+    return ArchiveRefused(f"{name[:200]!r} is a sparse file, which could fill this disk")
 
 
 class Counts(msgspec.Struct):
@@ -126,7 +126,9 @@ def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = Tr
         ) as tar:
             for member in tar:
                 if len(tar.pax_headers) > GLOBAL_HEADERS_MAX:
-                    raise ArchiveRefused(f"more than {GLOBAL_HEADERS_MAX} headers for all files")
+                    raise ArchiveRefused(
+                        f"the archive has more than {GLOBAL_HEADERS_MAX} global headers"
+                    )
                 # prevent tarfile from keeping every member in memory
                 tar.members.clear()  # type: ignore[attr-defined]
                 _unpack_member(tar, member, destination, counts)
@@ -171,8 +173,8 @@ def _unpack_member(
             target.symlink_to(member.linkname)
         elif target == directory / destination.name:  # the link is the only thing being copied
             raise ArchiveRefused(
-                f"{target.name} is a link to {member.linkname[:NAME_CHARS_MAX]!r}, which leads out of "
-                "the archive: copy what it leads to"
+                f"{target.name} is a link to {member.linkname[:NAME_CHARS_MAX]!r}, which is outside "
+                "the archive; copy the link's target instead"
             )
         else:
             _leave_out(member, counts)
@@ -199,7 +201,7 @@ def _target(destination: Destination, member: str) -> Path:
     """Return a member's destination path, or raise ArchiveRefused if it would escape."""
     parts = [part for part in member.split("/") if part not in ("", ".")]
     if member.startswith("/") or ".." in parts or "\0" in member:
-        raise ArchiveRefused(f"the archive has a file {member[:200]!r}, which leads out of it")
+        raise ArchiveRefused(f"the path {member[:200]!r} points outside the archive")
     return destination.directory.joinpath(destination.name, *parts[destination.has_top :])
 
 

@@ -67,7 +67,7 @@ def read_pieces(path: Path, size_bytes: int) -> Iterator[bytes]:
         while size_bytes:
             piece = file.read(min(size_bytes, PIECE_BYTES))
             if not piece:
-                raise OSError(0, "it has changed while it was read", str(path))
+                raise OSError(0, "the file changed while it was being read", str(path))
             size_bytes -= len(piece)
             yield piece
 

@@ -88,9 +88,9 @@ def read_compose(
                 mounted[path] = files_at(directory / path)
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
-        others = " and ".join(str(file) for file, _ in named[1:])
-        over = f", and over it {others}," if others else ""
-        raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
+        names = ", ".join(str(file) for file, _ in named)
+        what = f"invalid compose project ({names})" if len(named) > 1 else f"{first} has errors"
+        raise CommandError(USAGE, what, problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
 
 
@@ -231,7 +231,7 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     return composed
 
 
-HINT = "docs/compose.md lists every key and what becomes of it"
+HINT = "docs/compose.md explains how Cube handles each key"
 
 
 def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int]:

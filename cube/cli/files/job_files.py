@@ -83,7 +83,7 @@ def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
             "--project-name",
             "project",
             metavar="NAME",
-            help="Name of the job, in place of the one that the compose file has.",
+            help="Job name; overrides the name in the compose file.",
         ),
         click.option(
             "--profile",
@@ -96,7 +96,7 @@ def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
             "--format",
             "format_",
             type=click.Choice(list(FORMATS)),
-            help="Format of FILE (default: by its name).",
+            help="Format of FILE (default: detected from its name).",
         ),
         click.option(
             "-f",
@@ -104,7 +104,7 @@ def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
             "filenames",
             multiple=True,
             metavar="FILE",
-            help="FILE; of several compose files, each is merged over those before it.",
+            help="File to read. Repeat to merge compose files; later files override earlier ones.",
         ),
     ):
         function = option(function)
@@ -128,7 +128,7 @@ def resolve_job_files(
         each = " ".join(f"-f {shlex.quote(name)}" for name in names)
         raise CommandError(
             USAGE,
-            f"one file at a time, not {' '.join(names)}",
+            f"expected one file, got {' '.join(names)}",
             hint=f"cube {verb} FILE\ncube {verb} {each} (compose files, merged)",
         )
     names = [*words, *filenames]
@@ -137,7 +137,7 @@ def resolve_job_files(
             USAGE, "no file given", hint=default_compose_command(verb) or f"cube {verb} FILE"
         )
     if len(names) > FILES_MAX:
-        raise CommandError(USAGE, f"{len(names)} files are named; at most {FILES_MAX} are merged")
+        raise CommandError(USAGE, f"cannot merge {len(names)} files; the limit is {FILES_MAX}")
     if names.count("-") > 1:
         raise CommandError(
             USAGE, "standard input can only be read once", hint=f"cube {verb} -f - -f FILE"
@@ -145,10 +145,14 @@ def resolve_job_files(
     for profile in profiles:
         if not profile.strip() or "," in profile:
             hint = "--profile a --profile b"
-            raise CommandError(USAGE, f"--profile takes one profile, not {profile!r}", hint=hint)
+            raise CommandError(
+                USAGE, f"--profile accepts a single profile, not {profile!r}", hint=hint
+            )
     # this check also rejects the empty string produced by an unset shell variable
     if project is not None and not _PROJECT.fullmatch(project):
-        why = "a name has lower-case letters, digits, - and _, and begins with a letter or digit"
+        why = (
+            "a name must use lower-case letters, digits, - and _, and start with a letter or digit"
+        )
         raise CommandError(USAGE, f"--project: {project!r} is not a valid name", why)
     return JobFiles(tuple(names), format_, profiles, project or "")
 

@@ -78,14 +78,14 @@ def _scan(top: Path, left_out: tuple[str, ...], entries_max: int) -> Found:
                 continue
             info = os.lstat(top / name)
             if not bundles.is_inner_name(name):
-                raise ValueError(f"has {name[:100]!r}, whose path is too long")
+                raise ValueError(f"contains {name[:100]!r}, whose path is too long")
             if stat.S_ISDIR(info.st_mode):
                 pending.append(name)
             elif stat.S_ISLNK(info.st_mode):
                 if not real_path(top / name).is_relative_to(top):
-                    raise ValueError(f"has {name!r}, a link that leads out of it")
+                    raise ValueError(f"contains {name!r}, a link that points outside it")
             elif not stat.S_ISREG(info.st_mode):
-                raise ValueError(f"has {name!r}, which is not a file")
+                raise ValueError(f"contains {name!r}, which is not a regular file")
             found.append((name, info))
             if len(found) > entries_max:
                 raise ValueError(f"has more than {entries_max} files")
@@ -106,8 +106,8 @@ def _pack(top: Path, left_out: tuple[str, ...], is_written: bool) -> Bundle | st
         for name in files if is_written else ():
             with (top / name).open("rb") as opened:
                 if is_database_file(name or top.name, opened.read(HEAD_BYTES)):
-                    subject = f"has {name!r}, which " if name else ""
-                    return f"{subject}looks like a database's data, and may be written to"
+                    subject = f"contains {name!r}, which " if name else ""
+                    return f"{subject}looks like database data that may be in use"
         bundle = make_bundle(top, found, info.st_mode if is_directory else 0o755)
     except OSError as error:
         name = os.path.relpath(error.filename or top, top)
@@ -115,5 +115,5 @@ def _pack(top: Path, left_out: tuple[str, ...], is_written: bool) -> Bundle | st
     except ValueError as error:
         return str(error)
     if len(bundles.encode_listing(bundle.listing)) > bundles.LISTING_BYTES_MAX:
-        return "has too many long names"
+        return "has too many long file names"
     return bundle

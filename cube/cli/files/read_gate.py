@@ -109,7 +109,9 @@ class ReadGate:
             one, other = (Path(str(path).casefold()) for path in (real, private))
             if one.is_relative_to(other) or other.is_relative_to(one):
                 why = f"{private} may hold Cube's credentials, which no project can read"
-                raise CommandError(USAGE, what, why, "use a path that has only the project's files")
+                raise CommandError(
+                    USAGE, what, why, "use a path that contains only the project's files"
+                )
         if self._is_allowed(real):
             return
         why = f"it is outside of the project's directory, {self._directory}"

@@ -120,7 +120,7 @@ def print_store_commands(to_store: Sequence[ValueToStore], words: str) -> None:
     if not to_store:
         return
     note(
-        f"cube run {words} stores {plural(len(to_store), 'value')} first; to use the job file, store them:"
+        f"cube run {words} stores {plural(len(to_store), 'value')} first; to use the job file instead, run:"
     )
     for item in to_store:
         source = shlex.quote(item.origin) if item.is_file else f"-  # {item.origin}"

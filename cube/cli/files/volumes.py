@@ -133,7 +133,7 @@ def copy_conflicts(
                 changed.append(bundle.origin)
             conflicts += [
                 f"{origin} has changed here, and may have changed in volume {volume} too: "
-                "checking that takes a running task, an operator's token and a file of at most "
+                "checking requires a running task, an operator's token and a file of at most "
                 + format_size(BYTES_MAX if bundle else copies.FILE_BYTES_MAX)
                 for origin in changed
             ]

@@ -109,13 +109,13 @@ class SavedImages:
         member = self.find(name)
         found = None if member is None else self._tar.extractfile(member)
         if member is None or found is None:
-            raise ArchiveRefused(f"it lacks {name[:200]}")
+            raise ArchiveRefused(f"{name[:200]} is missing")
         return found, member.size
 
     def read(self, name: str) -> bytes:
         file, size_bytes = self.open(name)
         if size_bytes > MANIFEST_BYTES_MAX:
-            raise ArchiveRefused(f"{name[:200]} has {size_bytes} bytes")
+            raise ArchiveRefused(f"{name[:200]} is too large ({size_bytes} bytes)")
         return file.read()
 
     def json(self, name: str) -> object:
@@ -178,11 +178,11 @@ class _Sender:
     ) -> None:
         """Push an image index, restricted to the platforms that are present in the archive."""
         if depth >= DEPTH_MAX:
-            raise ArchiveRefused("it has an index in an index in an index")
+            raise ArchiveRefused("its image indexes are nested too deeply")
         listed = tree.get("manifests") or ()
         available = [item for item in listed if self._saved.has_all(item)]
         if not available:
-            raise ArchiveRefused("it has no platform of the image whole")
+            raise ArchiveRefused("it does not contain a complete image for any platform")
         if len(available) == 1:
             self.image(available[0], reference)
             return
@@ -307,7 +307,7 @@ def send_saved(settings: Settings, image: str) -> None:
                 raise CommandError(
                     FAILED, f"docker save {image} exited with code {saving.returncode}"
                 )
-            _send(settings, archive, f"what docker save {image} wrote", [image])
+            _send(settings, archive, f"the output of docker save {image}", [image])
 
 
 def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> list[str]:
@@ -331,7 +331,7 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
     except (ArchiveRefused, tarfile.TarError, EOFError, zlib.error, ValueError) as error:
         hint = "docker save NAME:TAG | cube image push -"
         raise CommandError(
-            USAGE, f"{what} is not an archive of images that can be read", str(error), hint
+            USAGE, f"{what} is not a valid image archive", str(error), hint
         ) from None
     return list(chosen)
 
@@ -344,12 +344,14 @@ def _select_images(saved: SavedImages, names: Sequence[str]) -> dict[str, Descri
     wanted = [name if ":" in name.rpartition("/")[2] else f"{name}:latest" for name in names]
     if missing := [name for name in wanted if name not in available]:
         have = ", ".join(filter(None, available))
-        raise CommandError(NOT_FOUND, f"the archive has no image {missing[0]}", f"it has {have}")
+        raise CommandError(
+            NOT_FOUND, f"the archive has no image {missing[0]}", f"it contains {have}"
+        )
     if names:
         return {name: available[name] for name in wanted}
     if "" in available:
         hint = "cube image push --file FILE NAME:TAG"
-        raise CommandError(USAGE, "the archive does not name its image", hint=hint)
+        raise CommandError(USAGE, "the image in the archive has no name", hint=hint)
     return available
 
 
@@ -373,7 +375,7 @@ def _opened(file: str) -> Iterator[IO[bytes]]:
         raise CommandError(USAGE, "standard input is a terminal", hint=hint)
     with _spooled(sys.stdin.buffer) as archive:
         if not archive.read(1):
-            raise CommandError(USAGE, "no archive came through standard input", hint=hint)
+            raise CommandError(USAGE, "standard input is empty", hint=hint)
         archive.seek(0)
         yield archive
 

@@ -72,7 +72,7 @@ def _build(
             cluster_image_name(image)
         # Retagging the image would not change the job, so suggest editing the compose file instead.
         except CommandError as error:
-            error.hint = "image: shop/web:1    (of the service, in the compose file)"
+            error.hint = "image: shop/web:1    (set this for the service in the compose file)"
             raise
     directory = directory_of(files.names[0])
     for build in builds:
@@ -117,7 +117,7 @@ def _elsewhere(
     if foreign is None:
         return "", ""
     cause = (
-        f"this Docker Engine is {builder.native}, and cannot run the programs of {foreign} "
+        f"this Docker Engine is {builder.native}, and cannot run {foreign} programs "
         "without an emulator"
     )
     hints = [
@@ -145,7 +145,7 @@ def _build_for(
         built = engine.platform_of(build.images[0]) if len(platforms) == 1 else ""
         if not built or runs_on(built, platforms[0]):
             return
-        note(f"the image came out as {built}" + ("" if more else "; building without the cache"))
+        note(f"the image was built for {built}" + ("" if more else "; building without the cache"))
     raise CommandError(
         FAILED,
         f"cannot build {services} for {platforms[0]}",
@@ -173,7 +173,7 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
             FAILED,
             f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
             hint=engine.install_hint(
-                "docker-buildx    (or docker-buildx-plugin, of Docker's own packages)",
+                "docker-buildx    (or docker-buildx-plugin from Docker's repository)",
                 "docker-buildx",
             ),
         )
@@ -215,7 +215,7 @@ def _check_built(settings: Settings, files: JobFiles, builds: Sequence[Build]) -
                 continue
             services = ", ".join(build.services)
             if not build.is_named:
-                what = f"the image of {services} is not built: the cluster has no {image}"
+                what = f"the image for {services} has not been built: the cluster has no {image}"
                 raise CommandError(NOT_FOUND, what, hint=build_command)
             note(
                 f"warning: {services}: the cluster has no {image}, so it is pulled; "

@@ -47,18 +47,22 @@ def _check_route(path: Path) -> None:
     while remaining:
         step = Path(os.path.normpath(current / remaining.pop()))
         if step.parts[1:2] == ("proc",):
-            why = "it leads through /proc, where links such as self/cwd differ between processes"
+            why = (
+                "the path goes through /proc, where links such as self/cwd differ between processes"
+            )
             raise CommandError(USAGE, what, why)
         if os.path.islink(step):
             if (links := links + 1) > LINKS_MAX:
-                raise CommandError(USAGE, what, "it leads through too many links")
+                raise CommandError(USAGE, what, "too many levels of symbolic links")
             remaining += reversed(step.readlink().parts)
         elif os.path.exists(step):
             current = step
         # Reject `..` after a missing directory, because an earlier build could create that
         # directory as its cache.
         elif ".." in remaining:
-            raise CommandError(USAGE, what, f"it leads through {str(step)!r}, which does not exist")
+            raise CommandError(
+                USAGE, what, f"the path goes through {str(step)!r}, which does not exist"
+            )
         else:
             # raises an exception if the path appears to be missing only because it is too long
             real_path(step)

@@ -97,7 +97,7 @@ def _files_by_pack(listing: Listing) -> Iterator[tuple[Blob, list[Entry]]]:
 
 def _unchanged(path: Path, file: Entry) -> Iterator[bytes]:
     """Yield a file's contents. Raise CommandError if they differ from those that were hashed."""
-    digest, why = hashlib.sha256(), "it has changed while it was read"
+    digest, why = hashlib.sha256(), "the file changed while it was being read"
     try:
         for piece in read_pieces(path, file.size_bytes):
             digest.update(piece)

@@ -20,7 +20,7 @@ from cube.model.units import listed
 IMAGES_SHOWN = 5
 # timeout for removing a temporary tag; the tag is left behind if the engine hangs
 UNTAG_TIMEOUT_S = 10.0
-_NO_DOCKER = "there is no `docker` command on this machine"
+_NO_DOCKER = "the `docker` command is not installed on this machine"
 _NO_IMAGE = ("no such image", "no such object", "image not known")
 
 
@@ -46,7 +46,7 @@ def no_docker(error: OSError) -> CommandError:
         FAILED,
         _NO_DOCKER if is_missing else f"cannot run docker: {error.strerror}",
         hint=f"{install_hint('docker.io', 'docker colima')}\n"
-        "cube image push --file web.tar    (an archive of `docker save`, made where the image is)",
+        "cube image push --file web.tar    (an archive from `docker save` on a machine that has the image)",
     )
 
 
@@ -93,7 +93,7 @@ def check() -> None:
 def no_engine(stderr: str) -> CommandError:
     why = last_line(stderr)
     what = "Docker Engine is not responding"
-    hint = "docker info    shows which engine is asked; DOCKER_HOST or `docker context use` selects another"
+    hint = "docker info    shows which engine is used; DOCKER_HOST or `docker context use` selects another"
     if "permission denied" in why.lower():
         what, why = "this user may not use Docker Engine", why.rpartition("dial unix ")[2]
         hint = "sudo usermod -aG docker $USER    and log in again; or run this command with sudo"

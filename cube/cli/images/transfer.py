@@ -26,20 +26,18 @@ def cluster_image_name(image: str) -> tuple[str, str]:
         registry, rest = split_registry(name)
         rest = rest.removeprefix("library/")
         if registry and rest and split_own(rest) is not None:
-            why = f"{registry} is a registry; images in the cluster have names without one"
+            why = f"{registry} is a registry; cluster image names must not include a registry"
             hint = f"docker tag {image} {rest} && cube image push {rest}"
-            raise CommandError(
-                USAGE, f"{image} cannot be the name of an image in the cluster", why, hint
-            )
+            raise CommandError(USAGE, f"{image} is not a valid name for a cluster image", why, hint)
         why = "expected lower-case letters, digits and . _ - with / between them, then :TAG"
         lower = image.lower()
         hint = f"cube image push {lower if split_own(lower) else 'shop/web:1'}"
-        raise CommandError(USAGE, f"invalid name of an image: {image!r}", why, hint)
+        raise CommandError(USAGE, f"invalid image name: {image!r}", why, hint)
     repository, reference = found
     if ":" in reference:
         raise CommandError(
             USAGE,
-            f"an image is pushed by its tag, not by its digest: {image}",
+            f"images must be pushed by tag, not by digest: {image}",
             hint="cube image push NAME:TAG",
         )
     return repository, reference
@@ -62,13 +60,11 @@ def print_push_summary(image: str, passed: Passed) -> None:
     if sent:
         text = f"sent {plural(len(sent), 'layer')} ({format_size(sum(sent))})"
         if existing:
-            text += (
-                f", {plural(existing, 'layer')} {'was' if existing == 1 else 'were'} there already"
-            )
+            text += f", {plural(existing, 'layer')} already existed"
     elif not layers and passed.sent:  # the pushed image is a multi-platform image
         text = f"sent {format_size(passed.sent_bytes)}"
     else:
-        text = "every layer was there already"
+        text = "all layers already existed"
     # The number of nodes that store the image is known only if the manifest was pushed. Some Docker
     # Engines do not push a manifest that already exists.
     is_known = passed.manifest and not passed.warning

@@ -36,8 +36,8 @@ def check_host(action: str) -> None:
     if not BOOTED.is_dir():
         raise CommandError(
             FAILED,
-            "systemd does not run on this host",
-            f"`cube agent {action}` is for services of systemd",
+            "systemd is not running on this host",
+            f"`cube agent {action}` manages a systemd service",
             "cube agent    runs the agent; start it with the host's own service manager",
         )
     if os.geteuid() != 0:
@@ -125,7 +125,7 @@ def check_data_dir_unused(data_dir: Path) -> None:
         raise CommandError(
             CONFLICT,
             f"an agent that was started manually is using {data_dir}",
-            hint=f"kill {pid or 'PID'}    ends it, and its tasks keep running; then the same command",
+            hint=f"kill {pid or 'PID'}    stops it but not its tasks; then run this command again",
         ) from None
     finally:
         os.close(fd)

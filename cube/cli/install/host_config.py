@@ -13,9 +13,9 @@ import cube
 from cube.cli.exits import FAILED, USAGE, CommandError
 
 _HEAD = """\
-# The configuration of this host's Cube agent. What is behind # is the default.
-# After a change: sudo systemctl reload cube. Its log (journalctl -u cube) names what needs a restart.
-# Instead of this file, variables such as CUBE_RAFT_VOTERS work as well.
+# The configuration of this host's Cube agent. Commented-out settings show the defaults.
+# After a change: sudo systemctl reload cube. The log (journalctl -u cube) shows if a restart is needed.
+# You can also use environment variables, such as CUBE_RAFT_VOTERS.
 # Durations: "500ms" "10s" "5m" "1h", or seconds. Sizes: bytes, or "64KiB" "64MiB" "1GiB".
 """
 _BARE = re.compile(r"[A-Za-z0-9_-]+")
@@ -57,7 +57,7 @@ def _parsed(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise CommandError(USAGE, "the configuration is not TOML", str(error)) from None
+        raise CommandError(USAGE, "the configuration is not valid TOML", str(error)) from None
 
 
 def template() -> str:
@@ -84,7 +84,7 @@ def changed(text: str, values: Mapping[str, object], path: str) -> str:
             raise CommandError(
                 FAILED,
                 f"cannot change {key} in {path}",
-                "it is not written in one line",
+                "the setting is not on a single line",
                 f"edit the file: {wanted} in [{section}]",
             )
         text = edited

@@ -31,7 +31,7 @@ def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
             raise CommandError(
                 USAGE,
                 "joining a cluster requires a join token",
-                hint="cube cluster join-token    on a node of the cluster makes one",
+                hint="cube cluster join-token    creates one; run it on a cluster node",
             )
         token = read_token("-", "join token")
     try:
@@ -52,9 +52,9 @@ def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
     if wanted not in map(fingerprint, known):
         raise CommandError(
             CONFLICT,
-            "this host is a node of another cluster",
-            f"{data_dir} has the data of cluster {record.get('cluster_name', '')}",
-            f"cube agent uninstall --stop-tasks; rm -r {data_dir}    if nobody needs it; then the same "
-            "command",
+            "this host belongs to another cluster",
+            f"{data_dir} contains data from cluster {record.get('cluster_name', '')}",
+            f"cube agent uninstall --stop-tasks; rm -r {data_dir}    if the data is not needed; "
+            "then run this command again",
         )
     return ""

@@ -33,7 +33,9 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
         elif is_one_file:
             hint = f"sudo install -m 755 {shlex.quote(program)} /usr/local/bin/cube, and run that"
         why = f"an account other than root can change {weak}, and could become root that way"
-        raise CommandError(FAILED, f"refusing to use {path} for a service of root", why, hint)
+        raise CommandError(
+            FAILED, f"refusing to use {path} for a service that runs as root", why, hint
+        )
 
 
 def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
@@ -60,7 +62,7 @@ def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
         hint = f"chown -R root: {path} && chmod go-w {path}    if you trust its contents"
         raise CommandError(FAILED, what, why, hint)
     if user and (config.is_relative_to(directory) or _has_other_files(directory)):
-        why = f"it is not only the agent's, and user {user} would become the owner of all its files"
+        why = f"it is not used only by the agent, and user {user} would become the owner of all its files"
         raise CommandError(FAILED, what, why, default_dir_hint)
 
 

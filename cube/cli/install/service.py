@@ -143,7 +143,7 @@ def _back_up_custom_unit(unit_before: str) -> None:
     """Back up the existing unit file if it was written manually."""
     if unit_before and not unit_before.startswith(GENERATED_HEADER):
         write(f"{UNIT}.old", unit_before, 0o644)
-        note(f"kept the service file that was there as {UNIT}.old")
+        note(f"saved the existing service file as {UNIT}.old")
 
 
 def _remove_join_token() -> None:
@@ -179,12 +179,14 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
         if has_started and (
             service.state == "failed" or (is_new and service.restarts not in (0, before.restarts))
         ):
-            ended = f"the agent ended with exit code {service.exit_code}"
+            ended = f"the agent exited with code {service.exit_code}"
             raise CommandError(
                 FAILED,
-                ended if service.state == "failed" else "the agent ends whenever systemd starts it",
+                ended
+                if service.state == "failed"
+                else "the agent exits whenever systemd starts it",
                 systemd.log_since(end),
-                f"journalctl -u {NAME}    shows all of its log",
+                f"journalctl -u {NAME}    shows the full log",
             )
         if has_started and service.status_text != shown:
             shown = service.status_text
@@ -194,7 +196,7 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
                 TIMED_OUT,
                 "the agent is running, but not ready yet",
                 systemd.log_since(end) or shown,
-                f"systemctl status {NAME}    shows when it is; it keeps trying",
+                f"systemctl status {NAME}    shows its progress; the agent keeps trying",
             )
         time.sleep(POLL_INTERVAL_S)
 
@@ -223,7 +225,7 @@ def uninstall(*, stop_tasks: bool) -> None:
     check_host("uninstall")
     is_installed = Path(UNIT).exists()
     if not is_installed and not stop_tasks:
-        raise CommandError(NOT_FOUND, "the agent is not a service of this host")
+        raise CommandError(NOT_FOUND, "the agent is not installed as a service on this host")
     try:
         config = read_config(_read(CONFIG))
     except CommandError:
@@ -249,13 +251,13 @@ def uninstall(*, stop_tasks: bool) -> None:
         note(f"stopped {plural(_stop_tasks(config) if data_dir.exists() else 0, 'task')}")
     else:
         note(
-            "tasks of this host keep running; other nodes of its cluster replace them within seconds"
+            "this host's tasks keep running; the cluster's other nodes will replace them within seconds"
         )
         note(f"to stop them: {sudo_prefix()}cube agent uninstall --stop-tasks")
-    note(f"what stays: {data_dir} (this node's state), volumes, {CONFIG}")
+    note(f"not removed: {data_dir} (this node's state), volumes, {CONFIG}")
     for leftover in _leftovers():
         note(f"  and {leftover}")
-    note("the cluster still has this node: cube node rm NAME, on another one, removes it")
+    note("this node is still in the cluster; remove it with cube node rm NAME on another node")
 
 
 def _leftovers() -> list[str]:

@@ -62,7 +62,7 @@ def unit(settings: UnitSettings) -> str:
     if not settings.runs_processes:
         confining = _CONFINING + ("CapabilityBoundingSet=\n" if settings.user else _AS_ROOT)
     return f"""\
-{GENERATED_HEADER} For changes of your own: systemctl edit {NAME}
+{GENERATED_HEADER} To customize it: systemctl edit {NAME}
 [Unit]
 Description=Cube agent
 Wants=network-online.target
@@ -76,10 +76,10 @@ ExecStart={_quoted(settings.program)} agent --config {CONFIG}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=always
 RestartSec=1
-# Only a person can mend these: configuration, data of another cluster, too old a release, a removed node.
+# A restart cannot fix these: bad configuration, another cluster's data, an old release, a removed node.
 RestartPreventExitStatus={" ".join(map(str, NO_RESTART_EXIT_CODES))}
 WatchdogSec=30
-# Tasks outlive the agent: only its own process is ended.
+# Tasks outlive the agent: only its own process is stopped.
 KillMode=process
 # An agent that joins may have to wait for its cluster.
 TimeoutStartSec=infinity
@@ -101,8 +101,8 @@ def _account(settings: UnitSettings) -> str:
     data_dir = _quoted(settings.data_dir)
     return f"""\
 User={settings.user}
-{groups}# By root: a new release unpacks itself for all users, and what root has left here is the agent's.
-# HOME is the user's, and Python would run code from there.
+{groups}# As root: unpack a new release for all users, and give the agent any files that root left here.
+# Unset HOME, because it belongs to the user and Python would run code from there.
 ExecStartPre=+/usr/bin/env -u HOME {_quoted(settings.program)} version
 ExecStartPre=+/bin/mkdir -p -m 711 {data_dir}
 ExecStartPre=+/bin/chown -R {settings.user}: {data_dir}

@@ -228,7 +228,7 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
 
 _OPERATION_STEPS = {
     ("move", "holding"): "copying the last changes",
-    ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to end",
+    ("failover", "copying"): "checking the copy, and waiting for the old tasks' leases to expire",
     ("failover", "holding"): "switching to the copy",
 }
 

@@ -83,7 +83,7 @@ def test_push_sends_only_missing_layers_and_the_image_can_then_be_pulled(
     assert registry.tokens == {"Bearer canary"}
     received_bytes = registry.received_bytes
     code, err = push(registry, image)
-    assert (code, "every layer was there already" in err) == (0, True), err
+    assert (code, "all layers already existed" in err) == (0, True), err
     assert registry.received_bytes - received_bytes < 10_000
 
     there = f"{registry.address.removeprefix('http://')}/{image}"

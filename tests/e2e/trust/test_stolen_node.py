@@ -316,7 +316,7 @@ def test_all_keys_are_replaced_when_compromised_node_is_removed(
     self_removal = secure.cube(
         "node", "rm", gone.name, "--compromised", "--yes", at=gone, code=None
     )
-    assert "--addr of another node" in self_removal.stderr
+    assert "--addr set to another node" in self_removal.stderr
     copy = tmp_path / "copy.crt"  # a remote user's copy of the CA certificate
     copy.write_bytes((gone.directory / "ca.crt").read_bytes())
     token = (gone.directory / "operator-token").read_text().strip()

@@ -77,7 +77,7 @@ async def test_verdict_tells_jobs_that_are_down_from_those_that_a_loss_takes_dow
     world.submit(job("big", {"g": group(resources=Resources(900_000, 0, 0))}))
     async with served(world) as api:
         found: Any = await api.get("/v1/forecast")
-    assert found["verdict"] == "big is down already; db would stay down without n2"
+    assert found["verdict"] == "big is already down; db would stay down without n2"
 
 
 class Alone(FakeCluster):

@@ -121,7 +121,7 @@ async def test_a_config_is_read_back_byte_for_byte(api: Served) -> None:
     assert await call(api, "GET", "/v1/configs/app.toml/value?version=1") == (200, b"one\n")
     status, problem = await call(api, "GET", "/v1/configs/app.toml/value?version=7")
     assert status == 404
-    assert "it has 1, 2" in problem["detail"]
+    assert "available: 1, 2" in problem["detail"]
     status, _ = await call(api, "PUT", "/v1/configs/empty", data=b"")
     assert status == 201
     assert (await call(api, "GET", "/v1/secrets"))[1]["items"] == []
@@ -156,8 +156,8 @@ async def test_secret_write_is_idempotent_and_stores_no_guessable_hash(api: Serv
     [
         ("PUT", "/v1/secrets/a%2Fb", {"data": b"canary"}, 422, "letters, digits"),
         ("PUT", "/v1/secrets/x", {"data": b""}, 422, "empty"),
-        ("PUT", "/v1/secrets/x", {"data": bytes(SECRET_BYTES_MAX + 1)}, 422, "at most 65536"),
-        ("PUT", "/v1/configs/x", {"data": bytes(CONFIG_BYTES_MAX + 1)}, 422, "at most 524288"),
+        ("PUT", "/v1/secrets/x", {"data": bytes(SECRET_BYTES_MAX + 1)}, 422, "limit is 65536"),
+        ("PUT", "/v1/configs/x", {"data": bytes(CONFIG_BYTES_MAX + 1)}, 422, "limit is 524288"),
         ("PUT", "/v1/secrets/x", {"data": b"canary", "Content_Type": "text/plain"}, 415, "octet"),
         ("PUT", "/v1/secrets/x", {"json": {}}, 422, "either value"),
         ("PUT", "/v1/secrets/x", {"json": {"value": "canary", "data": ""}}, 422, "either value"),

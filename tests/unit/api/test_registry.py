@@ -237,7 +237,7 @@ async def test_invalid_manifest_or_manifest_with_missing_blobs_is_rejected(
     await refused(index(image()), 404, "MANIFEST_BLOB_UNKNOWN")
     await push_blob(api.client, "web", LAYER_1)
     lie = image(layers=[{**descriptor(LAYER_1, LAYER), "size": 5}])
-    assert "has 9 bytes, not 5" in await refused(lie, 400, "MANIFEST_INVALID")
+    assert "is 9 bytes, but the manifest specifies 5" in await refused(lie, 400, "MANIFEST_INVALID")
     deep = image()
     for _ in range(4):
         blobs.kept[deep.digest] = deep.data
@@ -251,7 +251,7 @@ async def test_invalid_manifest_or_manifest_with_missing_blobs_is_rejected(
     )
     other = f"/v2/web/manifests/sha256:{'a' * 64}"
     sent = {"data": image().data, "headers": headers}
-    assert "what was sent is" in await expect_error(
+    assert "the manifest's digest is" in await expect_error(
         api.client, "PUT", other, 400, "DIGEST_INVALID", **sent
     )
     assert not api.world.state.repositories

@@ -132,7 +132,7 @@ async def test_large_layer_is_not_read_into_memory_when_another_reference_unders
     first = image(large)
     both = Image(index(first, second).data, OCI_INDEX, [first.data, second.data, *first.blobs])
     response = await push(api.client, "shop/web", "1", both, **LOGIN)
-    assert f"has {len(large)} bytes, not 1" in await response.text()
+    assert f"is {len(large)} bytes, but the manifest specifies 1" in await response.text()
 
 
 async def test_image_configuration_that_would_be_slow_to_decode_is_rejected(api: Served) -> None:

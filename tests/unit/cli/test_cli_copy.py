@@ -113,7 +113,7 @@ def test_sparse_file_in_archive_is_rejected(tmp_path: Path) -> None:
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
         tar.addfile(info)
     out.seek(0)
-    with pytest.raises(ArchiveRefused, match="has holes"):
+    with pytest.raises(ArchiveRefused, match="is a sparse file"):
         unpack(out, tmp_path, "copy")
     assert list(tmp_path.iterdir()) == []
 
@@ -169,7 +169,7 @@ def test_sparse_tar_entries_are_rejected_before_their_metadata_is_read(tmp_path:
     blocks[482] = 1  # the sparse map continues in the next block
     blocks[148:156] = b"        "
     blocks[148:156] = b"%06o\0 " % sum(blocks)
-    with pytest.raises(ArchiveRefused, match="has holes"):
+    with pytest.raises(ArchiveRefused, match="is a sparse file"):
         unpack(io.BytesIO(bytes(blocks) + bytes(1 << 16)), tmp_path, "y")
     out = io.BytesIO()
     new = tarfile.TarInfo("x")
@@ -179,7 +179,7 @@ def test_sparse_tar_entries_are_rejected_before_their_metadata_is_read(tmp_path:
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
         tar.addfile(new, io.BytesIO(b"9999999\n" + b"0\n" * (1 << 19)))
     out.seek(0)
-    with pytest.raises(ArchiveRefused, match="has holes"):
+    with pytest.raises(ArchiveRefused, match="is a sparse file"):
         unpack(out, tmp_path, "y")
 
 
@@ -190,7 +190,7 @@ def test_archive_with_too_many_global_headers_is_rejected(tmp_path: Path) -> Non
         out.write(tarfile.TarInfo.create_pax_global_header({key: value}))
         out.write(tarfile.TarInfo(f"x/{number}").tobuf())
     out.seek(0)
-    with pytest.raises(ArchiveRefused, match="headers for all files"):
+    with pytest.raises(ArchiveRefused, match="global headers"):
         unpack(out, tmp_path, "y")
 
 

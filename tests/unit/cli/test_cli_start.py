@@ -127,7 +127,7 @@ def test_every_registered_command_exists_and_has_help_text() -> None:
         (["--addr", "ftp://x", "ps"], 2, "--addr"),
         (["run"], 2, "nothing to run"),
         (["run", "no-such-file.toml"], 4, "no file"),
-        (["run", "a.toml", "b.toml"], 2, "one file at a time"),
+        (["run", "a.toml", "b.toml"], 2, "expected one file"),
         (["run", "--image", "Bad Image"], 2, "image"),
         (["run", "--memory", "lots", "--", "sleep", "1"], 2, "not a size"),
         (["run", "a.toml", "--memory", "1GiB"], 2, "cannot be combined with a file"),

@@ -140,7 +140,7 @@ def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_give
         ("connection refused", True, "cube context show"),
         (SPEAKS_TLS, True, "cube login 10.0.0.1:7701"),
         (UNKNOWN_CA, True, "cube --cacert FILE"),
-        (RAFT, True, "10.0.0.1:7700    the API's port"),
+        (RAFT, True, "10.0.0.1:7700    the default API port"),
         (NO_HTTPS, True, "cube --addr http://10.0.0.1:7701"),
     ],
 )

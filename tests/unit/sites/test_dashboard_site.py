@@ -125,7 +125,7 @@ async def test_cluster_without_tokens_refuses_to_publish_its_dashboard() -> None
     async with served() as api:
         body = {"dashboard_site": SITE}
         problem = await api.problem("PUT", "/v1/cluster/settings", 409, json=body)
-        assert "no tokens" in str(problem["detail"])
+        assert "does not require tokens" in str(problem["detail"])
 
 
 async def test_site_has_no_route_that_is_meant_for_nodes_or_engines() -> None:

@@ -89,7 +89,7 @@ async def test_import_sends_the_plain_archive_to_the_volumes_node_and_sets_the_d
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [
-        ("import data {file}", 2, "the present data is set aside on n2"),
+        ("import data {file}", 2, "the current data is set aside on n2"),
         ("import data {file}.missing -y", 2, "no such file"),
         ("import data - -y", 1, "the input is empty"),
         ("import data {file} --node n1 -y", 5, "data, wal must be handled together"),
@@ -101,7 +101,7 @@ async def test_import_sends_the_plain_archive_to_the_volumes_node_and_sets_the_d
         ("export data {file.parent}", 2, "is not an empty directory"),
         ("export data {file}.zst", 2, "cannot write an archive in the format"),
         ("export data {file}.missing/out.tar", 1, "no such file"),
-        ("undo data -y", 5, "no data that a restore, import or failover set aside"),
+        ("undo data -y", 5, "there is no set-aside data left"),
     ],
 )
 async def test_bad_input_is_explained_and_changes_nothing(

@@ -194,7 +194,7 @@ def test_restore_has_no_default_for_a_week_after_a_volume_has_started_afresh(
         for day in days
     ]
     if is_refused:
-        with pytest.raises(Problem, match="started afresh"):
+        with pytest.raises(Problem, match="recently recreated"):
             require_plain_default(home.state, snapshots, data, "data")
     else:
         require_plain_default(home.state, snapshots, data, "data")

@@ -65,7 +65,7 @@ async def livez(call: Call) -> Reply[ReadyView]:
 
 
 async def readyz(call: Call) -> Reply[ReadyView]:
-    """Check that this node is up to date and knows a leader."""
+    """Check that this node is up to date and has a leader."""
     reason = not_ready(call.api.cluster)
     if reason is not None:
         raise Problem("not_ready", reason, hint=call.api.cluster.joined_hint())

@@ -32,7 +32,9 @@ async def rotate_ca(call: Call) -> Reply[CaView]:
     """
     body, data = await read_json(call, RotateBody)
     if len(body.reason) > DESCRIPTION_CHARS_MAX or not body.reason.isprintable():
-        raise Problem("invalid", f"reason: at most {DESCRIPTION_CHARS_MAX} printable characters")
+        raise Problem(
+            "invalid", f"reason: must be at most {DESCRIPTION_CHARS_MAX} printable characters"
+        )
     if not call.api.access.tokens:
         raise Problem("refused", "this cluster runs with --insecure and has no keys")
     await call.catch_up()

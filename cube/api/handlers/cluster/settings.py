@@ -64,7 +64,7 @@ _DIRECTORY = re.compile(r"https://[\x21-\x7e]{1,1000}")
 _CERTIFICATES = re.compile(
     r"(\s*-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----)+\s*"
 )
-_CHECK_HINT = f"check the address, and the login in the secret {CREDENTIALS_SECRET}"
+_CHECK_HINT = f"check the address and the credentials in the secret {CREDENTIALS_SECRET}"
 _CHECK_HINTS = {
     FailureCode.WRONG_PASSWORD: f"cube secret set {PASSWORD_SECRET}    (with its existing password)",
     FailureCode.NO_TOOLS: "install it on every host",
@@ -116,7 +116,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
         await call.catch_up()
         await _check_zone(call, _dns(call.state.settings.ingress.dns, body))
     if body.dashboard_site not in (None, "", OFF) and not call.api.access.tokens:
-        why = "this cluster requires no tokens, so every visitor would control it"
+        why = "this cluster does not require tokens, so any visitor could control it"
         hint = "use cube ui, or a cluster that does not run with --insecure"
         raise Problem("refused", f"cannot serve the dashboard as a site: {why}", hint=hint)
     repository_id = ""
@@ -244,7 +244,7 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
 def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
     image, proxies = body.ingress_image, body.ingress_trusted_proxies
     if image is not None and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
-        raise invalid("ingress_image", 'is not an image: write a reference such as "caddy:2"')
+        raise invalid("ingress_image", 'must be an image reference, such as "caddy:2"')
     changed = current
     if image is not None:
         changed = msgspec.structs.replace(changed, image=image)
@@ -267,11 +267,13 @@ def _dns(current: DnsSettings, body: SettingsBody) -> DnsSettings:
     if body.dns_zone is not None:
         zone = body.dns_zone.lower().removesuffix(".")
         if zone and not ZONE.fullmatch(zone):
-            raise invalid("dns_zone", "must be the name of one zone, such as example.com")
+            raise invalid("dns_zone", "must be a single zone name, such as example.com")
     if (ttl_ms := _duration_ms("dns_ttl", body.dns_ttl)) is not None:
         ttl_s, rest_ms = divmod(ttl_ms, 1000)
         if rest_ms or not TTL_S_MIN <= ttl_s <= TTL_S_MAX:
-            raise invalid("dns_ttl", f"must be {TTL_S_MIN} to {TTL_S_MAX} whole seconds")
+            raise invalid(
+                "dns_ttl", f"must be a whole number of seconds from {TTL_S_MIN} to {TTL_S_MAX}"
+            )
     return DnsSettings(provider, zone, ttl_s)
 
 
@@ -289,7 +291,7 @@ def _floating_address(text: str) -> str:
     if ":" in text:
         raise invalid("ingress_address", "must be an IPv4 address; IPv6 is not supported")
     if not is_host_ipv4(text) or is_loopback(text):
-        problem = f"must be an unused address of the hosts' LAN, such as 192.168.1.50, or {OFF}"
+        problem = f"must be an unused address on the hosts' LAN, such as 192.168.1.50, or {OFF}"
         raise invalid("ingress_address", problem)
     return text
 

@@ -26,10 +26,10 @@ from cube.model.views.jobs import DeploymentGroupView, DeploymentView
 from cube.scheduler.deployments import deadline_ms, progress_ms
 
 _ACTION_DOCS = {
-    DeploymentAction.PROMOTE: "Let the other tasks follow the canaries.",
+    DeploymentAction.PROMOTE: "Promote the canaries, and update the remaining tasks.",
     DeploymentAction.PAUSE: "Pause a deployment: no more tasks are replaced.",
     DeploymentAction.RESUME: "Resume a paused deployment.",
-    DeploymentAction.FAIL: "Abandon a deployment; where its update policy says so, it is rolled back.",
+    DeploymentAction.FAIL: "Abandon a deployment, and roll it back if its update policy requires that.",
 }
 _VERSION_DIGITS = 9  # versions are zero-padded so that they sort numerically
 
@@ -99,7 +99,9 @@ def find_deployment(state: ClusterState, reference: str) -> tuple[Job, Deploymen
         if version in (0, deployment.version):
             return job, deployment
     kept_ids = ", ".join(deployment_id(name, deployment.version) for deployment in job.deployments)
-    kept_hint = f"kept are {kept_ids}" if kept_ids else f"{job.spec.type.value} jobs have none"
+    kept_hint = (
+        f"available: {kept_ids}" if kept_ids else f"{job.spec.type.value} jobs have no deployments"
+    )
     raise Problem("not_found", f"there is no deployment {shown(reference)}", hint=kept_hint)
 
 

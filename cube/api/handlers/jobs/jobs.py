@@ -146,7 +146,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         raise Problem(
             "refused",
             f"the file uses variables that have no value: {listed(list(unset), NAMED_MAX)}",
-            hint=f"send them with the file as {PROJECT}, or repeat with accept_defaults=true",
+            hint=f"send them with the file as {PROJECT}, or retry with accept_defaults=true",
         )
     notes = (*unset.values(), *notes)
     if has_masks(spec):
@@ -347,7 +347,7 @@ async def _read_text(call: Call) -> bytes:
         return await read_body(call, JSON_BYTES_MAX)
     data = await read_body(call)
     if len(data) > TEXT_BYTES_MAX:
-        raise Problem("too_large", f"the job has {len(data)} bytes; the limit is {TEXT_BYTES_MAX}")
+        raise Problem("too_large", f"the job is {len(data)} bytes; the limit is {TEXT_BYTES_MAX}")
     return data
 
 
@@ -388,7 +388,7 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
     if body.group not in groups:
         known = ", ".join(sorted(groups))
         raise Problem(
-            "not_found", f"job {job.name} has no group {shown(body.group)}; it has {known}"
+            "not_found", f"job {job.name} has no group {shown(body.group)}; available: {known}"
         )
     more = body.count - groups[body.group].count
     count = sum(group.count for group in groups.values()) + more

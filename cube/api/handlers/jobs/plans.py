@@ -281,7 +281,7 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
 async def _plan_loss(call: Call, state: ClusterState, node: Node) -> Reply[NodePlanView]:
     async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.forecast(state, await surroundings(call, state), node.id)
-        cut = "stopped: it takes too long to foresee the rest" if found.unchecked else ""
+        cut = "stopped: predicting the rest would take too long" if found.unchecked else ""
         host = next(iter(found.hosts), None)
         plan = await asyncio.to_thread(_node_plan, state, node, "lose", found.effects, cut)
     if host is not None and not host.keeps_quorum:

@@ -70,7 +70,7 @@ def _view(call: Call, state: ClusterState, item: Belonging) -> BelongingView:
         for copy in state.storage.set_aside
         if copy.replaced_by is OperationKind.FAILOVER
     )
-    note = "the only copy of the writes that a failover gave up" if is_diverged else ""
+    note = "the only copy of the writes lost in a failover" if is_diverged else ""
     return BelongingView(
         kind=item.kind.value,
         name=name,
@@ -131,7 +131,7 @@ async def purge_job(call: Call) -> Reply[JobPurged]:
     if not 0 <= body.version <= VERSION_MAX:
         raise invalid("version", f"must be between 0 and {VERSION_MAX}")
     if len(data) > KEYS_BYTES_MAX:
-        raise invalid("keys", f"must have at most {KEYS_BYTES_MAX} bytes in total")
+        raise invalid("keys", f"must be at most {KEYS_BYTES_MAX} bytes in total")
     proposed = await call.propose(commands.PurgeJob(name, body.version, body.keys), data)
     kept = tuple(key for key in body.keys if _exists(call.state, key))
     return call.json(JobPurged(name=name, kept=kept, index=proposed.index))

@@ -98,14 +98,17 @@ class ComposeData(NamedTuple):
                 hint = f"docker compose stop    on {nodes}; down would orphan anonymous volumes"
             case Trouble.TWICE:
                 detail = f"Docker Compose has left {culprits[0].what} on several nodes: {nodes}"
-                hint = "cube node cordon NODE    for each outdated one, until the job runs"
+                hint = "cube node cordon NODE    for each node with outdated data, until the job is running"
             case Trouble.APART:
                 places = listed([f"{one.what} on {one.node.name}" for one in culprits], NAMED_MAX)
-                detail = f"one task needs data that Docker Compose has left apart: {places}"
-                hint = "cube volume import VOLUME - --node NODE    to bring them together"
+                detail = f"a task needs Docker Compose data that is on different nodes: {places}"
+                hint = "cube volume import VOLUME - --node NODE    to put all the data on one node"
             case None if self.takeover.absent:
                 name = self.takeover.absent[0]
-                that = f"that answered (not {listed(self.silent, NAMED_MAX)}) " * bool(self.silent)
+                that = (
+                    f"that responded (no response from {listed(self.silent, NAMED_MAX)}) "
+                    * bool(self.silent)
+                )
                 detail = f"no node {that}has the external volume {name}"
                 hint = f"cube volume import {name} DIRECTORY\nor remove external: true"
             case _:
@@ -114,7 +117,7 @@ class ComposeData(NamedTuple):
 
 
 async def list_compose_volumes(call: Call) -> Reply[ComposeVolumes]:
-    """List those of the named volumes that a node has, and a Compose project's anonymous ones."""
+    """List the named volumes that exist on a node, and a Compose project's anonymous volumes."""
     node = find_node(call.state, call.path("node"))
     project, names = call.query.get("project", ""), call.query.get("volumes", "").split(",")
     return call.json(await _list(call, node, project, names))
@@ -203,7 +206,7 @@ async def take_over(call: Call, data: ComposeData, job: commands.SubmitJob) -> t
     state = call.api.cluster.state()
     for name in sorted(agreed.difference(data.names)):
         if not any(state.storage.is_adopted(name, node_id) for node_id in state.nodes):
-            detail = f"no node that answered offers the Docker volume {name[:128]}"
+            detail = f"none of the responding nodes has the Docker volume {name[:128]}"
             raise Problem("refused", detail, hint="cube node ls, and then try again")
     if data.names:
         async with call.api.plan_queue.turn(call.actor):

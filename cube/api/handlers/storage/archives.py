@@ -118,7 +118,7 @@ def _home_for(state: ClusterState, name: str) -> Node:
     unused = Counter(node_id for node_id, _ in waiting)
     nodes = [one for one in state.nodes.values() if one.accepts_tasks and plans.has_engine(one)]
     if not nodes:
-        raise Problem("refused", "no node with Docker takes new tasks", hint="cube node ls")
+        raise Problem("refused", "no node with Docker accepts new tasks", hint="cube node ls")
     return min(
         nodes,
         key=lambda one: (
@@ -176,7 +176,7 @@ async def export_volume(call: Call) -> web.StreamResponse:
     """Return a tar archive of a volume as it was at one instant.
 
     The tasks are frozen briefly, as for a backup. The path may also name data that was set aside.
-    If the export fails midway, the connection is broken.
+    If the export fails midway, the connection is aborted.
     """
     await read_empty_body(call)
     with contextlib.suppress(Unavailable):  # data can be rescued from a cluster without a quorum

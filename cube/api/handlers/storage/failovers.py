@@ -28,15 +28,15 @@ from cube.model.volume_sets import VolumeSet
 
 
 async def plan_failover(call: Call) -> Reply[FailoverPlan]:
-    """Show which writes a failover to a volume's standby would give up. Nothing is changed."""
+    """Show which writes a failover to a volume's standby would lose. Nothing is changed."""
     _check_quorum(call)
     return call.json(_plan(call.state, new_operation_id(call), call.path("volume"))[1])
 
 
 async def fail_over_volume(call: Call) -> Reply[OperationView]:
-    """Start a failover to a volume's standby, which gives up the writes made after its last copy.
+    """Start a failover to a volume's standby, which loses the writes made after its last copy.
 
-    The volume's node must be down or removed, or have lost the data. What it has is set aside, not deleted.
+    The volume's node must be down or removed, or have lost the data. Its data is set aside, not deleted.
     """
     data = await read_empty_body(call)
     _check_quorum(call)
@@ -101,7 +101,7 @@ def _copy_to_use(
         node = state.nodes[data.node_id]
         target = "NODE" if standby is None else state.name_of_node(standby.target)
         hint = f"cube volume move {reference} {target}    (loses nothing)"
-        detail = f"its node {home} is {node.status.value}, and a failover would give up writes"
+        detail = f"its node {home} is {node.status.value}, and a failover would lose writes"
         if standby is not None and standby.in_sync:
             detail = (
                 f"its node {home} is {node.status.value}, so it can swap roles with its standby"
@@ -195,7 +195,7 @@ def _find_failovers(state: ClusterState, name: str, node: str) -> list[Failover]
 
 
 async def acknowledge_failovers(call: Call) -> Reply[Acknowledged]:
-    """Acknowledge the loss of a volume's failovers, which ends their warnings.
+    """Acknowledge the data loss from a volume's failovers, which clears their warnings.
 
     No data is deleted. Until then, the volume does not fail over automatically again.
     """

@@ -45,7 +45,7 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
         prefixed = sorted(one for one in known if one.endswith(f"_{name}"))[:CANDIDATES_MAX]
         hint = f"did you mean {' or '.join(prefixed)}?" if prefixed else did_you_mean(name, known)
         hint = hint or "cube volume ls"
-        raise Problem("not_found", f"no task has had a volume {shown(name)}", hint=hint)
+        raise Problem("not_found", f"no task has used a volume named {shown(name)}", hint=hint)
     if not node:  # a volume that no job mounts any more does not make the name ambiguous
         records = [record for record in records if not record.is_retired] or records
     places = {record.node_id: node_name(state, record.node_id, name) for record in records}
@@ -127,7 +127,7 @@ def require_repository(state: ClusterState) -> None:
     if not state.settings.volumes.repository:
         raise Problem(
             "refused",
-            "the cluster has no repository for backups",
+            "the cluster has no backup repository",
             hint=f"cube cluster settings volume_repository={ADDRESS_EXAMPLE}",
         )
 
@@ -155,7 +155,9 @@ def require_plain_default(
         f"cube volume restore {reference} --at {one.id[:8]}    ({what}, {format_time(one.at_ms)})"
         for one, what in ((earlier[-1], "its earlier data"), (own[-1], "its newest backup"))
     )
-    detail = f"volume {name} has started afresh, so its newest backup may lack the data you want"
+    detail = (
+        f"volume {name} was recently recreated, so its newest backup may lack the data you want"
+    )
     raise Problem("ambiguous", detail, hint="\n".join(hints))
 
 
@@ -179,7 +181,7 @@ def choose_snapshot(
         return matches[0]
     own = [snapshot for snapshot in snapshots if snapshot.series.get(data.name) == data.series]
     if not own:
-        others = ", but another volume of that name has" if snapshots else ""
+        others = ", but another volume with that name does" if snapshots else ""
         raise Problem("not_found", f"volume {data.name} has no backup{others}", hint=hint)
     early = [snapshot for snapshot in own if at_ms is None or snapshot.at_ms <= at_ms]
     if not early:

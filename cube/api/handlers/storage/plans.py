@@ -163,7 +163,7 @@ def _replay_until_ms(
         return 0
     if choice.at_ms > now_ms + TIME_OFF_MS:
         detail = f"{format_time(choice.at_ms)} is in the future"
-        raise Problem("refused", detail, hint=f"give --at a time before {format_time(now_ms)}")
+        raise Problem("refused", detail, hint=f"set --at to a time before {format_time(now_ms)}")
     return choice.at_ms
 
 
@@ -298,7 +298,7 @@ def _standby_warnings(
         return (f"the standby is newer: {rescue}",) if rescue else ()
     return (
         f"the standby on {state.name_of_node(copy.node_id)} is newer, and {describe_copy(copy)}; "
-        f"cube volume failover {choice.reference} loses less",
+        f"cube volume failover {choice.reference} loses less data",
     )
 
 
@@ -405,7 +405,7 @@ def replace_plan(
     target, tasks = state.nodes[request.target], service_tasks(state, volume_set)
     source, lines = node_name(state, request.source, request.names[0]), list(consequences)
     if lines and request.source in state.nodes:
-        lines.append(f"the present data is set aside on {source}, not deleted")
+        lines.append(f"the current data is set aside on {source}, not deleted")
     if request.source != request.target:
         if reasons := move_obstacles(state, volume_set, target, state.now_ms):
             detail = f"{target.name} cannot run the tasks: {reasons[0].message}"

@@ -77,7 +77,9 @@ async def _ask(call: Call, node: Node, name: str, id_: str) -> SnapshotListing:
 
 async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
     if call.api.volumes is None:
-        return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
+        return SnapshotListing(
+            failure=VolumeFailure(FailureCode.ENGINE, "no ready node runs Docker")
+        )
     try:
         snapshots = await call.run_in_slot(
             call.api.tools.repository_reads,

@@ -23,7 +23,7 @@ async def plan_undo(call: Call) -> Reply[ReplacePlan]:
 
 
 async def undo_replacement(call: Call) -> Reply[OperationView]:
-    """Start to go back to the data that a volume had before its last restore, import or failover.
+    """Start reverting a volume to its data from before its last restore, import or failover.
 
     The path may also name the data that was set aside. The current data is set aside in turn.
     """
@@ -59,9 +59,7 @@ def _plan(
     if state.nodes[copy.node_id].status is not NodeStatus.READY:
         detail = f"that data is on {node}, which is {status_of(state.nodes[copy.node_id])}"
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
-    lines = [
-        f"the tasks get the data that was set aside on {node} at {since}, without later writes"
-    ]
+    lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
     if _is_from_standby(copy):
         lines.append("warning: this was a standby's copy, which may be old or half-written")
     return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)
@@ -86,6 +84,6 @@ def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
         and (is_only or copy.series == data.series)
     ]
     if not copies:
-        detail = "no data that a restore, import or failover set aside is left"
+        detail = "there is no set-aside data left from a restore, import or failover"
         raise Problem("refused", detail, hint=f"cube volume history {reference}")
     return max(reversed(copies), key=lambda copy: copy.at_ms)

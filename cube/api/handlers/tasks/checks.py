@@ -106,7 +106,7 @@ def _image_check_views(task: Task) -> tuple[CheckView, ...]:
     view = CheckView(
         name=IMAGE_CHECK,
         type="image",
-        target="HEALTHCHECK of the image",
+        target="the image's HEALTHCHECK",
         passing=passing,
         answer=answer,
     )

@@ -56,7 +56,9 @@ async def open_exec(call: Call) -> web.StreamResponse:
     if (
         offered and EXEC_PROTOCOL not in offered
     ):  # otherwise aiohttp would log the offered WebSocket protocols, which contain the token
-        raise Problem("bad_request", f"this WebSocket speaks the protocol {EXEC_PROTOCOL}")
+        raise Problem(
+            "bad_request", f"this route requires the WebSocket subprotocol {EXEC_PROTOCOL}"
+        )
     try:
         task = forwarding.find_live_task(call, call.path("task"))
         call.job = task.job
@@ -152,7 +154,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
         ) from None
     if message.type is not WSMsgType.TEXT:
         if message.type is WSMsgType.BINARY:
-            raise Problem("bad_body", "the first message must be text: the order to run a command")
+            raise Problem("bad_body", "the first message must be text that specifies the command")
         return None
     try:
         order = _ORDER.decode(message.data)
@@ -160,7 +162,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
         is_newer = "unknown field" in str(error)
         raise Problem(
             "invalid",
-            f"invalid order: {error}",
+            f"invalid exec request: {error}",
             hint="upgrade the task's node, if it runs an older version of Cube" if is_newer else "",
         ) from None
     if problem := order.validation_error():

@@ -46,7 +46,9 @@ async def start_one_off(call: Call) -> Reply[TaskView]:
     job = await call.find(lambda state: find_job(state, call.path("job")))
     group = job.spec.groups.get(body.group)
     if group is None:
-        hint = did_you_mean(body.group, job.spec.groups) or f"it has {', '.join(job.spec.groups)}"
+        hint = (
+            did_you_mean(body.group, job.spec.groups) or f"available: {', '.join(job.spec.groups)}"
+        )
         raise Problem("not_found", f"{job.name} has no group {shown(body.group)}", hint=hint)
     _check(body, group, len(call.state.nodes) if job.spec.is_everywhere(group) else group.count)
     node = node_for(call.state, job, body.group, body.slot)
@@ -91,10 +93,10 @@ def _check(body: OneOffBody, group: GroupSpec, count: int) -> None:
     """Raise Problem if the request does not suit a group with `count` slots."""
     argv = (*body.entrypoint, *body.command)
     if len(argv) > ARGV_MAX or sum(len(word.encode()) for word in argv) > ARGV_BYTES_MAX:
-        message = f"a command has at most {ARGV_MAX} arguments and {ARGV_BYTES_MAX} bytes"
+        message = f"a command can have at most {ARGV_MAX} arguments and {ARGV_BYTES_MAX} bytes"
         raise Problem("invalid", message)
     if any("\0" in word for word in argv):
-        raise Problem("invalid", "a command cannot contain a NUL")
+        raise Problem("invalid", "a command cannot contain a NUL character")
     if body.entrypoint and group.driver is DriverName.PROCESS:
         raise Problem(
             "invalid", "only images have an entrypoint; put it at the front of the command"

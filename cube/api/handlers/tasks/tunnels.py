@@ -240,7 +240,7 @@ class _Tunnel:
         if self._failure is None:
             await _send(self._client, TunnelControl(done=True))
         else:
-            why = f"the task ended the connection: {self._failure.strerror}"
+            why = f"the task closed the connection: {self._failure.strerror}"
             await _send_problem(self._client, Problem("driver_failed", why))
         await asyncio.Event().wait()
 

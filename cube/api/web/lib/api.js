@@ -45,7 +45,7 @@ async function ask(path, { method = "GET", body, more, signal, within } = {}) {
     } catch (problem) {
       clearTimeout(timer);
       if (problem instanceof Problem || signal?.aborted) throw problem;
-      if (tries >= TRIES || !(await moveFrom(from))) throw new Problem(0, "No node answers.");
+      if (tries >= TRIES || !(await moveFrom(from))) throw new Problem(0, "Cannot connect to the cluster.");
     }
   }
 }
@@ -62,7 +62,7 @@ async function read(answer) {
 
 async function send(method, path, body, more) {
   const answer = await ask(path, { method, body, more, within: method === "GET" ? READ_MS : WRITE_MS });
-  const text = await answer.text().catch(() => Promise.reject(new Problem(0, "The answer broke off.")));
+  const text = await answer.text().catch(() => Promise.reject(new Problem(0, "The response was interrupted.")));
   return text ? JSON.parse(text) : null;
 }
 
@@ -192,7 +192,7 @@ export function exec(task, argv, onText, size) {
     if (typeof data !== "string") return onText(decoder.decode(new Uint8Array(data, 1), { stream: true })); // byte 0 identifies the stream
     const told = JSON.parse(data);
     said ||= Boolean(told.ended || told.problem);
-    if (told.ended) say(`ended with code ${told.exit_code ?? "?"}${told.reason ? `: ${told.reason}` : ""}`);
+    if (told.ended) say(`exited with code ${told.exit_code ?? "?"}${told.reason ? `: ${told.reason}` : ""}`);
     if (told.problem) say(told.problem.detail);
   };
   socket.onclose = () => said || say("The connection to the task was closed.");

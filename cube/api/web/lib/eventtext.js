@@ -6,20 +6,20 @@ const JOB = {
   submitted: "was submitted", scaled: "was scaled", restarted: "was restarted", rolled_back: "was rolled back", stopped: "was stopped", started: "was started", deleted: "was removed",
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_kept: "keeps data in an anonymous volume",
-  volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
+  volume_recovered: "recovered a lost volume", volume_emptied: "is restarting with an empty volume",
   platforms_found: "has images whose platforms are now known",
-  volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup", volume_failed_over: "runs on the standby copy of its volume",
-  autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have", run_removed: "run was removed",
+  volume_moved: "had its volume moved to another node", volume_restored: "had its volume restored from a backup", volume_failed_over: "failed over to the standby copy of its volume",
+  autoscaled: "was autoscaled", scale_limited: "needs more tasks than its limit allows", run_removed: "run was removed",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };
 const TASK = { pending: "is waiting to start again", scheduled: "was placed", completed: "completed", failed: "failed", rejected: "was rejected", lost: "was lost with its node" };
-const NODE = { registered: "joined", facts: "has changed", labels: "has new labels", removed: "was removed", state_copy: "got the leader's state" };
+const NODE = { registered: "joined", facts: "has changed", labels: "has new labels", removed: "was removed", state_copy: "received the leader's state" };
 const NODE_STEPS = new Set(["facts"]);
 // Internal bookkeeping events, which repeat what other events have already reported.
 export const isSilent = (event) => (event.topic === "task" ? ["released", "removed", "version", "image"].includes(event.kind) : event.topic === "node" && event.kind === "facts");
 const CLUSTER = {
-  created: "The cluster was created", trust_created: "The cluster has its keys", settings: "The cluster's settings were changed", rebalance: "Tasks are being rebalanced", level: "All nodes were upgraded",
+  created: "The cluster was created", trust_created: "The cluster's keys were created", settings: "The cluster's settings were changed", rebalance: "Tasks are being rebalanced", level: "All nodes were upgraded",
   join_token_created: "A join token was created", join_token_rotated: "The join token was renewed", join_token_used: "A join token was used", join_token_removed: "A join token was removed",
   token_created: "An API token was created", token_removed: "An API token was removed", ca_rotation_due: "A theft was reported, so the certificates will be replaced again", ca_rotation_begun: "New certificates are being issued", ca_rotated: "All nodes have new certificates",
   image_pushed: "An image was pushed", image_removed: "An image was removed", time_corrected: "The cluster's time was corrected",
@@ -50,7 +50,7 @@ const VOLUME = {
   volume_failover_copying: "is failing over", volume_failover_holding: "is switching to its standby", volume_failover_done: "failed over", volume_failover_failed: "did not fail over",
   volume_failover_acknowledged: "had its failover acknowledged",
   volume_import_copying: "is being imported", volume_import_done: "was imported", volume_import_failed: "could not be imported",
-  volume_undo_copying: "is getting its earlier data back", volume_undo_done: "has its earlier data back", volume_undo_failed: "did not get its earlier data back",
+  volume_undo_copying: "is being reverted to its earlier data", volume_undo_done: "was reverted to its earlier data", volume_undo_failed: "could not be reverted to its earlier data",
   volume_missing: "has lost its data", volume_found: "is usable again", volume_set_aside: "was set aside", volume_adopted: "was taken over",
   volume_standby_assigned: "is getting a standby", volume_standby_ready: "has an up-to-date standby", volume_standby_failed: "could not be copied to its standby", volume_standby_ended: "no longer has a standby",
   volume_standby_synced: "has a standby that is in sync", volume_standby_unsynced: "is unprotected, because its standby is out of sync",

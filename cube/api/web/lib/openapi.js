@@ -40,7 +40,7 @@ export function kind(schema) {
 const NUMBERS = [["minimum", "from"], ["maximum", "to"]];
 export function limits(schema) {
   const found = NUMBERS.filter(([key]) => schema[key] != null && Math.abs(schema[key]) < 1e15).map(([key, word]) => `${word} ${schema[key]}`);
-  if (schema.default != null && schema.default !== "") found.push(`else ${JSON.stringify(schema.default)}`);
+  if (schema.default != null && schema.default !== "") found.push(`default ${JSON.stringify(schema.default)}`);
   return found.join(" ");
 }
 

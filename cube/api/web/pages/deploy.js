@@ -103,7 +103,7 @@ export function Deploy() {
         <label>Job name, if a compose file has none<input value=${file.name} spellcheck="false" onInput=${({ target }) => setFile({ ...file, name: target.value.trim() })} /></label>
       </div>
       ${isCompose(file.text) && html`<${Variables} names=${names} file=${file} setFile=${setFile} />`}
-      <p class="soft small">For a project with builds, or with other files beside it, use the command line.</p>
+      <p class="soft small">For a project with builds, or with additional files, use the command line.</p>
       ${error && html`<p class="bad error" role="alert">${error}</p>`}
       <div><button class=${plan ? "" : "main"} disabled=${isBusy || !file.text.trim()}>Show the plan</button></div>
     </form><//>

@@ -33,7 +33,7 @@ const Why = ({ found }) => html`<${Panel} title="Why" id="why" first><ul class="
 function Rollout({ job, rollout }) {
   const steer = (verb, done) => html`<button class=${verb === "promote" ? "main" : ""} onClick=${() => act(done, () => api.post(`/v1/deployments/${rollout.id}/${verb}`))}>${verb[0].toUpperCase() + verb.slice(1)}</button>`;
   const isOpen = rollout.status === "running" || rollout.status === "paused";
-  return html`<${Panel} title="Rollout of v${rollout.version}" id="rollout" first note=${rollout.awaits_promotion ? "awaits promotion" : rollout.status}
+  return html`<${Panel} title="Rollout of v${rollout.version}" id="rollout" first note=${rollout.awaits_promotion ? "awaiting promotion" : rollout.status}
       actions=${isOpen && may("deployer") && html`
         ${rollout.awaits_promotion && steer("promote", `The rollout of ${job.name} v${rollout.version} continues.`)}
         ${rollout.status === "paused" ? steer("resume", "The rollout continues.") : steer("pause", "The rollout is paused.")}`}>
@@ -48,16 +48,16 @@ const RUN_LOOKS = { completed: "ok", failed: "bad", running: "wait" };
 const Runs = ({ job }) => html`<${Panel} title="Runs" id="runs" first note=${job.next_run_at && html`next ${moment(job.next_run_at)}`}><ol class="lines history">
   ${job.runs.slice(0, 15).map((run) => html`<li key=${run.run + run.scheduled_at}><${Mark} look=${RUN_LOOKS[run.status] ?? "leave"} />
     <div>${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
-  ${!job.runs.length && html`<li class="soft">No run yet.</li>`}</ol><//>`;
+  ${!job.runs.length && html`<li class="soft">No runs yet.</li>`}</ol><//>`;
 
 const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"><ol class="lines">
   ${versions.map((one, at) => {
     const changes = versions[at + 1] ? diff(versions[at + 1].spec, one.spec) : [];
     return html`<li key=${one.version}>
       <div class="row"><b>v${one.version}</b><span class="soft"><${Ago} at=${one.created_at} />${by(one)}</span>${one.version === job.version && html`<span class="tag">current</span>`}
-        ${one.version !== job.version && may("deployer") && html`<button class="push" onClick=${() => rollBack(job, one)}>Roll back to it</button>`}</div>
+        ${one.version !== job.version && may("deployer") && html`<button class="push" onClick=${() => rollBack(job, one)}>Roll back to this version</button>`}</div>
       ${changes.length > 0 && html`<ul class="diff">${changes.map((change) => html`<${Change} one=${change} />`)}</ul>`}
-      ${!changes.length && versions[at + 1] && html`<small class="soft">The same, restarted.</small>`}
+      ${!changes.length && versions[at + 1] && html`<small class="soft">Restarted without changes.</small>`}
     </li>`;
   })}</ol><//>`;
 

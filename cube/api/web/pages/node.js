@@ -18,10 +18,10 @@ function Plan({ plan }) {
   const alone = moving.filter(({ job, group }) => jobs.value.find((one) => one.name === job)?.groups[group]?.count === 1);
   return html`<div class="bones">
     ${stuck.length > 0 && html`<p class="state warn"><${Mark} look="warn" /><b>${plural(stuck.length, "task")} cannot move, and will be stopped after 5 minutes: ${list(stuck.map((move) => move.task))}.</b></p>`}
-    <p>${moving.length ? html`<b>${plural(moving.length, "task")}</b> will move to other nodes.` : "No task moves."}</p>
-    ${carried.length > 0 && html`<p>Volumes that move along: ${list(carried.flatMap((set) => set.volumes))}.</p>`}
-    ${left.length > 0 && html`<p>Volumes that stay: ${list(left.map((set) => `${set.volumes.join(", ")} (${set.reason})`))}.</p>`}
-    ${alone.length > 0 && html`<p>The only one of its group: ${list(alone.map((move) => move.task))}.</p>`}
+    <p>${moving.length ? html`<b>${plural(moving.length, "task")}</b> will move to other nodes.` : "No tasks will move."}</p>
+    ${carried.length > 0 && html`<p>Volumes that will move too: ${list(carried.flatMap((set) => set.volumes))}.</p>`}
+    ${left.length > 0 && html`<p>Volumes that will stay: ${list(left.map((set) => `${set.volumes.join(", ")} (${set.reason})`))}.</p>`}
+    ${alone.length > 0 && html`<p>Tasks without other replicas: ${list(alone.map((move) => move.task))}.</p>`}
   </div>`;
 }
 
@@ -37,12 +37,12 @@ const Actions = ({ node }) => {
   if (!may("operator") || node.status === "down") return null;
   const undrain = () => act(`${node.name} accepts tasks again.`, () => api.put(`/v1/nodes/${node.name}/drain`, null));
   const cordon = () => act(node.eligible ? `${node.name} is cordoned.` : `${node.name} accepts tasks again.`, () => api.put(`/v1/nodes/${node.name}/eligibility`, { eligible: !node.eligible }));
-  if (node.draining) return html`<button class="main" onClick=${undrain}>Take tasks again</button>`;
+  if (node.draining) return html`<button class="main" onClick=${undrain}>Accept tasks again</button>`;
   return html`<button onClick=${cordon}>${node.eligible ? "Cordon" : "Uncordon"}</button><button class="danger" onClick=${() => act("", () => drain(node))}>Drain…</button>`;
 };
 
 const Volumes = ({ volumes }) => html`<${Panel} title="Volumes" id="volumes" note=${volumes.length}><ul class="lines">
-  ${volumes.map((one) => html`<li key=${one.name}><code>${one.reference || one.name}</code><span class="soft">${one.claims.length ? `of ${list(one.claims)}` : "no job uses it"}</span></li>`)}</ul><//>`;
+  ${volumes.map((one) => html`<li key=${one.name}><code>${one.reference || one.name}</code><span class="soft">${one.claims.length ? `used by ${list(one.claims)}` : "no job uses it"}</span></li>`)}</ul><//>`;
 
 function Drivers({ drivers }) {
   return Object.entries(drivers).map(([name, driver]) => html`<div>${name} ${driver.healthy ? html`<span class="soft">${driver.attributes.version}</span>` : html`<span class="soft">not available: ${driver.reason}</span>`}</div>`);
@@ -67,11 +67,11 @@ function Known({ node, name }) {
     <div class="split">
       <div><${Panel} title="Tasks" id="tasks" note=${tasks.length}>${tasks.length ? html`<${TaskTable} tasks=${tasks} withNode=${false} />` : html`<p class="empty">${node.status === "down" ? "Its tasks were placed on other nodes." : "No tasks run here."}</p>`}<//></div>
       <div>
-        <${Panel} title="Capacity" id="capacity" note="used / all; the lighter bar is reserved"><div class="body">
+        <${Panel} title="Capacity" id="capacity" note="used / total; the lighter bar is reserved"><div class="body">
           <${Meters} node=${node} disk /></div><//>
         <${Panel} title="Host" id="host"><div class="body"><${Facts} rows=${[
           ["Address", html`<code>${node.http_address}</code>`], ["Labels", labels.length > 0 && labels], ["System", ["os", "kernel", "arch"].map((key) => node.attributes[`node.${key}`]).filter(Boolean).join(" ")],
-          ["Drivers", html`<${Drivers} drivers=${node.drivers} />`], ["Network", node.mesh && (node.mesh.network ? html`<code>${node.mesh.network}</code>` : node.mesh.reason || "of its engine")], ["Images", node.images_full], ["Joined", html`<${Ago} at=${node.joined_at} />`], ["Cluster", status.value.cluster_name],
+          ["Drivers", html`<${Drivers} drivers=${node.drivers} />`], ["Network", node.mesh && (node.mesh.network ? html`<code>${node.mesh.network}</code>` : node.mesh.reason || "managed by its container engine")], ["Images", node.images_full], ["Joined", html`<${Ago} at=${node.joined_at} />`], ["Cluster", status.value.cluster_name],
         ]} /></div><//>
         ${volumes.length > 0 && html`<${Volumes} volumes=${volumes} />`}
       </div>

@@ -42,7 +42,7 @@ const Operation = ({ doc, one }) => html`<div class="operation">
   <p>${prose(one.text)} <a href=${href(`api/${one.id}`)}>Link to this</a></p>
   <${Command} text=${curl(one, location.origin)} />
   <${Parameters} all=${one.parameters} />
-  ${one.body && html`<h3>Body <span class="soft">${[one.body.media, ...one.body.others].join(", ")}${!one.body.required && "; may be left out"}</span></h3>
+  ${one.body && html`<h3>Body <span class="soft">${[one.body.media, ...one.body.others].join(", ")}${!one.body.required && "; optional"}</span></h3>
     <${Sample} value=${one.body.example} /><${Shape} doc=${doc} schema=${one.body.schema} />`}
   ${one.answers.filter((answer) => answer.good).map((answer) => html`<h3>${answer.status} ${answer.text} <span class="soft">${answer.media}</span></h3>
     <${Sample} value=${answer.example} /><${Shape} doc=${doc} schema=${answer.schema} />`)}
@@ -55,7 +55,7 @@ function Row({ doc, one, open, wanted }) {
   return html`<li ref=${row}><${Fold} label=${label} open=${open || wanted}>${() => html`<${Operation} doc=${doc} one=${one} />`}<//></li>`;
 }
 
-const Errors = ({ doc }) => html`<${Panel} title="Errors" id="errors" note="problem+json; code is for programs"><dl class="facts body">
+const Errors = ({ doc }) => html`<${Panel} title="Errors" id="errors" note="problem+json, with a machine-readable code"><dl class="facts body">
   ${Object.entries(doc.components.responses).map(([status, told]) => html`<dt>${status}</dt><dd>${told.description.split("\n").map((line) => html`<div>${prose(line.replace(/^- /, ""))}</div>`)}</dd>`)}</dl><//>`;
 
 export function Reference({ name }) {
@@ -65,9 +65,9 @@ export function Reference({ name }) {
   if (!doc) return html`<div class="bones" aria-busy="true" aria-label="Loading"><i /><i /><i /></div>`;
   const shown = operations(doc).filter((one) => matches(filter.value, one.method, one.path, one.summary, one.tag, one.role));
   const open = filter.value && shown.length <= OPENED_MAX;
-  return html`<header class="title"><div><h1>API</h1><p class="soft">${plural(shown.length, "operation")} of Cube ${doc.info.version}. Programs read <a href="/v1/openapi.json" target="_blank">openapi.json</a>.</p></div></header>
+  return html`<header class="title"><div><h1>API</h1><p class="soft">${plural(shown.length, "operation")} of Cube ${doc.info.version}. Also available as <a href="/v1/openapi.json" target="_blank">openapi.json</a>.</p></div></header>
     <div class="reference">
-      ${!filter.value && html`<${Panel} title="In short" id="about"><div class="body about">${doc.info.description.trim().split("\n\n").map((text) => html`<p>${prose(text)}</p>`)}</div><//>`}
+      ${!filter.value && html`<${Panel} title="Summary" id="about"><div class="body about">${doc.info.description.trim().split("\n\n").map((text) => html`<p>${prose(text)}</p>`)}</div><//>`}
       ${doc.tags.map((tag) => [tag, shown.filter((one) => one.tag === tag.name)]).filter(([, all]) => all.length).map(([tag, all]) => html`
         <${Panel} key=${tag.name} title=${tag.name[0].toUpperCase() + tag.name.slice(1)} id="tag-${tag.name}" note=${tag.description}>
           <ul class="lines">${all.map((one) => html`<${Row} key=${one.id} doc=${doc} one=${one} open=${open} wanted=${one.id === name} />`)}</ul><//>`)}

@@ -20,7 +20,7 @@ export function SignIn() {
       ${why && html`<p id="why" class="bad" role="alert">${why}</p>`}
       <button class="main" disabled=${!token.trim()}>Sign in</button>
     </form>
-    <p class="soft">No token? This opens the page signed in:</p><${Command} text="cube ui" />
-    <p class="soft">One for a colleague who only looks:</p><${Command} text="cube token create --role viewer --description ana" />
+    <p class="soft">No token? This command opens the dashboard and signs you in:</p><${Command} text="cube ui" />
+    <p class="soft">To create a read-only token for a colleague:</p><${Command} text="cube token create --role viewer --description ana" />
   </div>`;
 }

@@ -45,8 +45,8 @@ function Known({ task, name }) {
   const again = Math.floor(second.value / LOOK_S);
   const checks = useAsked(`/v1/tasks/${name}`, again).value?.checks ?? [];
   const stats = useUsage(task);
-  const restart = () => ask({ title: `Restart ${name}`, text: "It ends and starts again on the same node.", button: "Restart", done: `${name} restarts.`, command: `cube task restart ${name}`, run: () => api.post(`/v1/tasks/${task.id}/restart`) });
-  const stop = () => ask({ title: `Stop ${name}`, text: "This one-off command ends, and does not run again.", button: "Stop", done: `${name} is stopping.`, command: `cube task stop ${name}`, run: () => api.remove(`/v1/tasks/${task.id}`) });
+  const restart = () => ask({ title: `Restart ${name}`, text: "The task will stop and start again on the same node.", button: "Restart", done: `${name} is restarting.`, command: `cube task restart ${name}`, run: () => api.post(`/v1/tasks/${task.id}/restart`) });
+  const stop = () => ask({ title: `Stop ${name}`, text: "This one-off command will stop and will not run again.", button: "Stop", done: `${name} is stopping.`, command: `cube task stop ${name}`, run: () => api.remove(`/v1/tasks/${task.id}`) });
   const look = lookOf(task);
   const first = Object.values(task.ports).find((port) => port.protocol !== "udp");
   const ports = Object.entries(task.ports).map(([port, { host, target, address }]) => html`<div>${address ? `${address}:${host}` : html`<a href="http://${task.address}:${host}/" target="_blank" rel="noreferrer">${task.address}:${host}</a>`} <span class="soft">→ ${target} ${port}</span></div>`);

@@ -13,7 +13,7 @@ import { Ago, Command, NodeLink, Panel, Progress, State } from "../parts/widgets
 const LATE_INTERVALS = 2; // as in cube/model/diagnostics/volume_backups.py
 const FINISHED_SHOWN = 5;
 const KINDS = { move: "Move", backup: "Backup", restore: "Restore", failover: "Failover", import: "Import", undo: "Undo" };
-const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to end", "failover holding": "switching to the copy" };
+const STEPS = { "move holding": "last pass; tasks are stopped", "failover copying": "waiting for the old tasks' leases to expire", "failover holding": "switching to the copy" };
 const STANDBY_WORDS = { no_node: "no node", no_copy: "no copy yet", failing: "failing", late: "late" };
 const REFRESH_S = 5; // a standby's rounds cause no events
 
@@ -45,7 +45,7 @@ async function confirmMove(volume, node) {
 
 function move(volume) {
   const options = nodes.value.filter((node) => node.id !== volume.node_id && node.status === "ready" && node.eligible && !node.draining).map((node) => node.name);
-  if (!options.length) throw new Error("No other node takes tasks.");
+  if (!options.length) throw new Error("No other node accepts tasks.");
   ask({ title: `Move ${volume.name}`, button: "Next", fields: [{ name: "node", label: "To node", value: options[0], options }], run: ({ node }) => confirmMove(volume, node) });
 }
 
@@ -55,7 +55,7 @@ async function confirmRestore(volume, { snapshot, as_name }) {
   const effect = as_name
     ? html`<p>The backup of ${when} will become the new volume <b>${as_name}</b> on ${plan.target}. No task is affected.</p>`
     : html`<p><b>${list(plan.volumes)}</b> will go back to ${when}, on ${plan.target}. <b>Tasks will no longer see anything that was written since.</b></p>
-      <p>${plan.tasks.length > 0 && `${list(plan.tasks)} will restart. `}${!volume.lost && `The present data is set aside on ${plan.source}, not deleted.`}</p>`;
+      <p>${plan.tasks.length > 0 && `${list(plan.tasks)} will restart. `}${!volume.lost && `The current data is set aside on ${plan.source}, not deleted.`}</p>`;
   ask({
     title: `Restore ${volume.name} on ${plan.target}`, button: "Restore", danger: !as_name, done: `${volume.name} is being restored.`,
     text: html`<div class="bones">${effect}<${Warnings} plan=${plan} /></div>`,
@@ -143,7 +143,7 @@ function loss({ backup, standby, unchanged }) {
   if (standby?.unprotected_since && !standby.outlook) return `unprotected since ${utc(standby.unprotected_since)}`;
   if (!at || backup?.at.slice(0, 19) > at.slice(0, 19)) return backup ? `lose the last ${age(backup.at)}` : "lose everything";
   if (standby.outlook) return `lose writes after ${utc(at)}`;
-  return `lose the last ${age(at)}; ${standby.automatic ? "fails over by itself" : who}`;
+  return `lose the last ${age(at)}; ${standby.automatic ? "fails over automatically" : who}`;
 }
 
 function Running({ operation }) {
@@ -151,7 +151,7 @@ function Running({ operation }) {
   const { done_bytes: done, total_bytes: total } = useAsked(path, second.value).value ?? {}; // progress causes no events
   return html`<div class="row copying"><${State} look="wait" word=${STEPS[`${operation.kind} ${operation.step}`] ?? "copying"} />
     ${total > 0 && html`<${Progress} done=${done} of=${total} label="Copied" /><span class="soft">${size(done)} of ${size(total)}</span>`}
-    ${may("operator") && html`<button onClick=${() => act("It was cancelled.", () => api.post(`${path}/cancel`))}>Cancel</button>`}</div>`;
+    ${may("operator") && html`<button onClick=${() => act("The operation was cancelled.", () => api.post(`${path}/cancel`))}>Cancel</button>`}</div>`;
 }
 
 const Outcome = ({ operation: { failure } }) => (failure?.code === "cancelled" ? html`<span class="soft">${failure.why}</span>`
@@ -185,5 +185,5 @@ export function Volumes() {
         <td>${sizeOf(one) == null ? html`<span class="soft">–</span>` : size(sizeOf(one))}</td>
         <td class="whole"><${Standby} volume=${one} /></td><td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
     : html`<p class="empty">${filter.value ? `No volume matches “${filter.value}”.` : "No task has a volume."}</p>`}
-    ${page.next && html`<p class="empty">These are the first volumes by name. The command lists all.</p>`}<//>`;
+    ${page.next && html`<p class="empty">Only the first volumes are shown. Run cube volume ls to list them all.</p>`}<//>`;
 }

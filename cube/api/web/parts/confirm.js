@@ -42,7 +42,7 @@ function Question({ one }) {
     ${one.text && html`<div>${one.text}</div>`}
     ${one.fields?.map((field) => html`<${field.type === "checkbox" ? Check : Field} key=${field.name} field=${field} value=${values[field.name]} onInput=${set(field.name)} />`)}
     ${one.details?.(values)}
-    ${one.command && html`<div class="row small soft">On a terminal <${Command} text=${typeof one.command === "function" ? one.command(values) : one.command} /></div>`}
+    ${one.command && html`<div class="row small soft">In a terminal <${Command} text=${typeof one.command === "function" ? one.command(values) : one.command} /></div>`}
     <div class="row">
       <button class="main ${one.danger ? "danger" : ""}">${one.button}</button>
       <button type="button" onClick=${close}>Cancel</button>

@@ -54,7 +54,7 @@ export const GroupActions = ({ job, name }) =>
 export function rollBack(job, { version, exposes = [] }) {
   ask({
     title: `Roll ${job.name} back to v${version}`, button: "Roll back", done: `${job.name} is being rolled back to v${version}.`,
-    text: html`${exposes.map((line) => html`<p class="bad">${line}</p>`)}<p>What v${version} had becomes v${job.version + 1}. Tasks are replaced as in any update.</p>`,
+    text: html`${exposes.map((line) => html`<p class="bad">${line}</p>`)}<p>The configuration of v${version} is deployed as v${job.version + 1}. Tasks are replaced as in any update.</p>`,
     command: `cube rollback ${job.name} ${version}`, run: () => api.post(`/v1/jobs/${job.name}/rollback`, { version }),
   });
 }
@@ -65,12 +65,12 @@ const restart = (job) =>
 const start = (job) => ask({ title: `Start ${job.name}`, button: "Start", done: `${job.name} is starting.`, command: `cube start ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/start`) });
 
 const runNow = (job) =>
-  ask({ title: `Run ${job.name} now`, text: "Besides its schedule.", button: "Run now", done: `${job.name} is running.`, command: `cube job trigger ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/run`) });
+  ask({ title: `Run ${job.name} now`, text: "This starts an extra run. The schedule is not affected.", button: "Run now", done: `${job.name} is running.`, command: `cube job trigger ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/run`) });
 
 function stop(job, count) {
   ask({
     title: `Stop ${job.name}`, danger: true, button: `Stop ${job.name}`, done: `${job.name} is stopping.`,
-    text: html`<p><b>${plural(count, "task")}</b> on <b>${status.value.cluster_name}</b> will end, and its addresses will not answer. The job stays in the list and can be started again.</p>`,
+    text: html`<p><b>${plural(count, "task")}</b> on <b>${status.value.cluster_name}</b> will stop, and the job's addresses will stop responding. The job stays in the list and can be started again.</p>`,
     command: `cube stop ${job.name}`, run: () => api.post(`/v1/jobs/${job.name}/stop`),
   });
 }

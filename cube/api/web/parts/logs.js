@@ -72,7 +72,7 @@ export function Logs({ name, path: output, job, requests }) {
   return html`<section class="panel" aria-labelledby="logs">
     <header>
       <h2 id="logs">Logs</h2>
-      ${!follows && html`<button type="button" class="quiet" onClick=${() => setLast(null)}>Paused: go on</button>`}
+      ${!follows && html`<button type="button" class="quiet" onClick=${() => setLast(null)}>Paused: resume</button>`}
       <div class="row push">
         <input type="search" placeholder="Search" aria-label="Search the logs" size="12" value=${text} onInput=${(event) => setText(event.target.value)} />
         ${requests && html`<button type="button" aria-pressed=${showsRequests} onClick=${() => (setWantsRequests(!showsRequests), setLast(null))}>Requests</button>`}
@@ -82,7 +82,7 @@ export function Logs({ name, path: output, job, requests }) {
     </header>
     <div class="logs ${job ? "" : "one"}" ref=${box} onScroll=${onScroll} tabindex="0" role="log" aria-live="off" aria-labelledby="logs">
       ${chosen.slice(-SHOWN).map((line) => html`<${Line} key=${line.number} line=${line} word=${word} who=${job && line.task.slice(job.length + 1)} />`)}
-      ${!chosen.length && html`<p class="none"><span class="soft">${lines.length ? "No line matches." : showsRequests ? "No requests yet." : "No output yet."}</span></p>`}
+      ${!chosen.length && html`<p class="none"><span class="soft">${lines.length ? "No matching lines." : showsRequests ? "No requests yet." : "No output yet."}</span></p>`}
     </div>
   </section>`;
 }

@@ -46,7 +46,7 @@ async function purge({ name, version, items }) {
   const volumes = doomed.filter((item) => item.kind === "volume");
   const { kept } = await api.post(`/v1/jobs/${name}/purge`, { version, keys: doomed.filter((item) => item.kind !== "volume").map((item) => item.key) });
   go("jobs");
-  const left = doomed.filter((item) => kept.includes(item.key)).map((item) => `${label(item)}: something else has begun to use it`);
+  const left = doomed.filter((item) => kept.includes(item.key)).map((item) => `${label(item)}: it is now in use by something else`);
   left.push(...items.filter((item) => item.unreachable).map((item) => `${label(item)}: ${reason(item)}`));
   const budget = { tries: TRIES };
   if (volumes.length) {
@@ -57,7 +57,7 @@ async function purge({ name, version, items }) {
     const why = await deleteVolume(name, item, budget);
     if (why) left.push(`${label(item)}: ${why}`);
   }
-  if (left.length) throw new Error(`${name} was removed, but these stay: ${left.join("; ")}. To try again: cube rm ${name} --purge`);
+  if (left.length) throw new Error(`${name} was removed, but these were not deleted: ${left.join("; ")}. To try again: cube rm ${name} --purge`);
 }
 
 export const remove = (job) => act("", async () => {
@@ -65,9 +65,9 @@ export const remove = (job) => act("", async () => {
   const [doomed, kept] = [found.items.filter((item) => !item.kept), found.items.filter((item) => item.kept)];
   ask({
     title: `Remove ${job.name}`, danger: true, button: `Remove ${job.name}`, done: `${job.name} was removed.`,
-    text: html`<p>The job and its versions will be gone from <b>${status.value.cluster_name}</b>.</p>`,
+    text: html`<p>The job and its versions will be removed from <b>${status.value.cluster_name}</b>.</p>`,
     fields: doomed.length ? [{ name: "purge", type: "checkbox", label: "Also delete the data that nothing else uses" }] : [],
-    details: (values) => html`<${List} title="Deleted permanently" items=${values.purge ? doomed : []} /><${List} title="These stay" items=${values.purge ? kept : found.items} />`,
+    details: (values) => html`<${List} title="Deleted permanently" items=${values.purge ? doomed : []} /><${List} title="Not deleted" items=${values.purge ? kept : found.items} />`,
     command: (values) => `cube rm ${job.name}${values.purge ? " --purge" : ""}`,
     run: async (values) => (values.purge ? purge(found) : (await api.remove(`/v1/jobs/${job.name}`), go("jobs"))),
   });

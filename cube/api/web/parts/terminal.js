@@ -62,5 +62,5 @@ export function TerminalPanel({ task }) {
   return html`<${Panel} title="Terminal" id="terminal"
       actions=${html`<${Command} text="cube exec ${task.name} -- sh" /><button disabled=${!runs} onClick=${() => setOpen(!open)}>${open ? "Close" : "Open a shell"}</button>`}>
     ${open && runs && html`<${Screen} task=${task} />`}
-    ${!runs && html`<p class="empty">It is not running. Its logs show how it ended.</p>`}<//>`;
+    ${!runs && html`<p class="empty">The task is not running. See its logs for the reason.</p>`}<//>`;
 }

@@ -130,4 +130,4 @@ async def test_requesting_the_deployment_of_a_batch_job_returns_404() -> None:
     async with served() as api:
         api.world.submit(job_spec(type_="batch"))
         problem = await api.problem("GET", "/v1/deployments/shop", 404)
-        assert "batch jobs have none" in str(problem["hint"])
+        assert "batch jobs have no deployments" in str(problem["hint"])

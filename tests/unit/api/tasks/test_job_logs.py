@@ -346,7 +346,7 @@ async def test_job_logs_report_when_tasks_are_omitted_because_of_the_task_limit(
         api.local_tasks.chunks = [chunk(1, "x\n")]
         lines = await fetch_logs(api)
         assert [line.text for line in lines if line.task] == ["x", "x"]
-        assert "2 older tasks are left out" in lines[-1].text
+        assert "2 older tasks are omitted" in lines[-1].text
         assert tasks[3].id not in {line.task_id for line in lines}
 
 
@@ -405,7 +405,7 @@ async def test_revoking_token_ends_log_stream_on_every_node() -> None:
     [
         (429, b'{"type":"","title":"","status":429,"detail":"too many","code":"x"}', "too many"),
         (500, b"<html>", "HTTP status 500"),
-        (200, b"nonsense\n", "cannot be read"),
+        (200, b"nonsense\n", "an invalid line"),
         (200, b"x" * (job_logs.JSON_LINE_BYTES_MAX + 1), "too long"),
     ],
     ids=["busy", "stranger", "nonsense", "endless"],

@@ -137,4 +137,4 @@ async def test_large_log_tail_is_shortened_with_a_notice_when_too_many_tails_are
             api.shared.shares.take(Lane.TAILS, "other", is_operator=True)
         *lines, notice = await fetch_logs(api)
         assert len(lines) == job_logs.SMALL_TAIL_BYTES // LINE_BYTES_MAX - 1
-        assert notice.text.startswith("older lines are left out: this node already has 32 open")
+        assert notice.text.startswith("older lines are omitted: this node already has 32 open")

@@ -128,7 +128,8 @@ async def test_node_of_an_older_release_is_named(
 ) -> None:
     monkeypatch.setattr(request_logs._RequestSources, "resource", "unknown")
     async with shop(tmp_path) as cluster:
-        assert await cluster.paths() == ["/0", "/2", "/4", "the node's release is too old for this"]
+        too_old = "the node's version of Cube is too old for this request"
+    assert await cluster.paths() == ["/0", "/2", "/4", too_old]
 
 
 async def test_command_prints_requests_as_text_and_as_json(tmp_path: Path) -> None:

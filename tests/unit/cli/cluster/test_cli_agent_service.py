@@ -149,7 +149,7 @@ def test_join_token_is_kept_only_until_the_node_has_joined(
     own = format_join_token(JoinToken(make_node(tmp_path), b"0" * 16))
     assert join_token.token_to_join(own, peers, tmp_path) == ""
     assert join_token.token_to_join("", peers, tmp_path) == ""
-    with pytest.raises(CommandError, match="a node of another cluster") as raised:
+    with pytest.raises(CommandError, match="belongs to another cluster") as raised:
         join_token.token_to_join(other, peers, tmp_path)
     assert "cluster lab" in raised.value.why
 

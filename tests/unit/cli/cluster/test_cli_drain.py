@@ -89,7 +89,7 @@ def test_drain_command_waits_until_the_replacement_of_a_serving_task_serves(
 @pytest.mark.parametrize(
     ("status", "rollout"),
     [
-        ("running", "canaries of v2 are healthy and wait to be promoted: 1 of 3"),
+        ("running", "canaries of v2 are healthy and awaiting promotion: 1 of 3"),
         ("paused", "rollout of v2 is paused: 1 of 3"),
     ],
 )

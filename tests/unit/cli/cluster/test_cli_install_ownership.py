@@ -42,7 +42,7 @@ def test_install_rejects_path_that_another_user_can_change(
 ) -> None:
     os.chown(top / name, uid, gid)
     (top / name).chmod(mode)
-    with pytest.raises(CommandError, match="for a service of root"):
+    with pytest.raises(CommandError, match="for a service that runs as root"):
         check_root_only(str(top / "link"), top / "cube.toml", is_one_file=True)
 
 
@@ -55,5 +55,5 @@ def test_install_rejects_path_that_an_acl_lets_another_user_change(top: Path, na
         os.setxattr(top / name, "system.posix_acl_access", acl)
     except OSError as error:
         pytest.skip(f"this file system has no ACLs: {error.strerror}")
-    with pytest.raises(CommandError, match="for a service of root"):
+    with pytest.raises(CommandError, match="for a service that runs as root"):
         check_root_only(str(top / "link"), top / "cube.toml", is_one_file=True)

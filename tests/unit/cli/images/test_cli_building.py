@@ -109,9 +109,11 @@ def test_build_attestations_are_disabled_by_default(
 
 def test_build_suggests_renaming_an_image_whose_name_includes_a_registry(directory: Path) -> None:
     """Retagging the image in the engine would not help, because the job would still use the old name."""
-    with pytest.raises(CommandError, match="localhost:5000/web:1 cannot be the name") as caught:
+    with pytest.raises(CommandError, match="localhost:5000/web:1 is not a valid name") as caught:
         build(directory, {}, image="localhost:5000/web:1")
-    assert caught.value.hint == "image: shop/web:1    (of the service, in the compose file)"
+    assert (
+        caught.value.hint == "image: shop/web:1    (set this for the service in the compose file)"
+    )
 
 
 @pytest.mark.parametrize(

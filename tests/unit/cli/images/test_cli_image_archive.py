@@ -120,7 +120,7 @@ def test_legacy_docker_archive_is_pushed_under_all_its_tags(registry: ImageRegis
     code, err = push(registry, older("shop/web:1", "docker.io/library/two:latest"))
     assert code == 0, err
     assert "pushed shop/web:1: sent 2 layers" in err
-    assert "pushed two:latest: every layer was there already" in err
+    assert "pushed two:latest: all layers already existed" in err
     assert layers_of(registry, pushed(registry, "shop/web", "1")) == list(LAYERS)
     assert registry.tokens == {"Bearer canary"}
 
@@ -160,7 +160,7 @@ def test_pushed_index_lists_only_platforms_present_in_the_archive(registry: Imag
 
 def test_untagged_archive_requires_an_image_name(registry: ImageRegistry) -> None:
     code, err = push(registry, older())
-    assert (code, "does not name its image" in err) == (2, True)
+    assert (code, "in the archive has no name" in err) == (2, True)
     assert push(registry, older(), "mine:2")[0] == 0
     assert ("mine", "2") in registry.manifests
 
@@ -186,15 +186,16 @@ BAD_DIGEST_FILES = {
 @pytest.mark.parametrize(
     ("data", "problem"),
     [
-        (b"", "no archive came"),
+        (b"", "standard input is empty"),
         (b"no tar" * 1000, "it is not a tar archive"),
         (archive({"a": b"b"}), "neither manifest.json nor index.json"),
         (archive({"manifest.json": b"["}), "manifest.json is not JSON"),
-        (archive({"manifest.json": b" " * (5 << 20)}), "manifest.json has 5242880 bytes"),
-        (archive({"manifest.json": b'[{"Config": "c", "RepoTags": ["a:1"], "Layers": ["x"]}]'}), "lacks x"),
-        (archive({}, {"manifest.json": "manifest.json"}), "lacks manifest.json"),
+        (archive({"manifest.json": b" " * (5 << 20)}), "manifest.json is too large (5242880 bytes)"),
+        (archive({"manifest.json": b'[{"Config": "c", "RepoTags": ["a:1"], "Layers": ["x"]}]'}),
+         "x is missing"),
+        (archive({}, {"manifest.json": "manifest.json"}), "manifest.json is missing"),
         (archive(BAD_DIGEST_FILES), "is not a digest"),
-        (_layout_with_manifest(layers=[{"size": None}]), "is not an archive of images that can be read"),
+        (_layout_with_manifest(layers=[{"size": None}]), "is not a valid image archive"),
         (_layout_with_manifest(layers=[]), "an image needs a config"),
         (_huge_header(), "a header of 8589934592 bytes"),
         (older("a:1")[:2000], "incomplete"),

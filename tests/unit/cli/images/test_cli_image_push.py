@@ -69,7 +69,7 @@ def test_push_without_docker_suggests_pushing_an_archive(tmp_path: Path) -> None
         env={**os.environ, "PATH": str(tmp_path)},
     )
     assert done.returncode == 1
-    assert "error: there is no `docker` command on this machine" in done.stderr
+    assert "error: the `docker` command is not installed on this machine" in done.stderr
     assert "cube image push --file web.tar" in done.stderr
 
 

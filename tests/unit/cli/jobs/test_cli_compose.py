@@ -157,13 +157,13 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
     (tmp_path / "compose.override.yaml").write_text(OVERRIDE + "    use_api_socket: true\n")
     bad = cube_alone("run", *named, cwd=tmp_path).err
     assert bad.startswith(
-        "error: compose.yaml, and over it compose.override.yaml, has errors\n"
+        "error: invalid compose project (compose.yaml, compose.override.yaml)\n"
         "  why: compose.override.yaml: services.web.use_api_socket: tasks get no access to the engine"
     )
     (tmp_path / "third.yaml").write_text("services: {}\n")
     bad = cube_alone("run", *named, "-f", "third.yaml", cwd=tmp_path).err
     assert bad.startswith(
-        "error: compose.yaml, and over it compose.override.yaml and third.yaml, has errors\n"
+        "error: invalid compose project (compose.yaml, compose.override.yaml, third.yaml)\n"
     )
 
 
@@ -199,8 +199,8 @@ def test_common_mistakes_in_file_arguments_get_helpful_errors(tmp_path: Path) ->
         (("run", "-f", "compose.yaml", "-f", "job.toml"), "job.toml is not a compose file"),
         (("run", "job.toml", "--profile", "a"), "--profile requires a compose file"),
         (("run", "--image", "a", "--profile", "a"), "--profile requires a compose file"),
-        (("plan", "compose.yaml", "--profile", "a,b"), "--profile takes one profile"),
-        (("plan", "compose.yaml", "--profile", ""), "--profile takes one profile"),
+        (("plan", "compose.yaml", "--profile", "a,b"), "--profile accepts a single profile"),
+        (("plan", "compose.yaml", "--profile", ""), "--profile accepts a single profile"),
         (("job", "convert", "-f", "-", "-f", "-"), "standard input can only be read once"),
         (("job", "convert", *("-f", "compose.yaml") * 17), "at most 16 are merged"),
     ):

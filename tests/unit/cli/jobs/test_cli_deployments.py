@@ -291,7 +291,7 @@ def test_run_command_fails_when_deployment_is_rolled_back_superseded_or_paused(
     [
         ({}, "rolling out v2: 2 of 6"),
         ({"status": "paused"}, "rollout of v2 is paused: 2 of 6"),
-        ({"awaits_promotion": True}, "canaries of v2 are healthy and wait to be promoted: 2 of 6"),
+        ({"awaits_promotion": True}, "canaries of v2 are healthy and awaiting promotion: 2 of 6"),
         ({"status": "successful"}, ""),
         ({"replaces": False}, ""),
     ],

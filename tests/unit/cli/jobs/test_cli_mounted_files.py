@@ -37,7 +37,7 @@ def test_mounted_files_and_directories_are_read_but_fifos_are_rejected(tmp_path:
     assert (single_file.is_directory, single_file.files[""].mode) == (False, 0o600)
     os.mkfifo(tmp_path / "fifo")
     assert "neither" in str(files_at(tmp_path / "fifo"))
-    assert "'fifo', which is not a file" in str(packed(tmp_path))
+    assert "'fifo', which is not a regular file" in str(packed(tmp_path))
 
 
 def test_reading_a_mounted_directory_stops_at_the_file_limit(tmp_path: Path) -> None:
@@ -46,7 +46,7 @@ def test_reading_a_mounted_directory_stops_at_the_file_limit(tmp_path: Path) -> 
     found = files_at(tmp_path)
     assert found is not None and found.is_large and not found.files
     (tmp_path / "z").symlink_to("/nowhere")
-    assert packed(tmp_path) == "has 'z', a link that leads out of it"
+    assert packed(tmp_path) == "contains 'z', a link that points outside it"
     assert isinstance(packed(tmp_path, "z"), Bundle)
     many = tmp_path / "many"
     many.mkdir()
@@ -93,5 +93,5 @@ def test_database_files_are_not_packed_if_tasks_may_write_to_them(
     for path in (tmp_path, tmp_path / name):
         assert isinstance(packed(path), Bundle)
         found = packed(path, is_written=True)
-        assert ("looks like a database" in found) if isinstance(found, str) else not is_data
+        assert ("looks like database data" in found) if isinstance(found, str) else not is_data
         assert isinstance(found, str) == is_data
