@@ -252,7 +252,7 @@ class GossipLoop:
             answer, effects = self._swim.on_exchange(now_ms, item.sender, request)
             self._run_effects(effects)
         if answer is None:
-            item.answer.set_exception(BadPacket("not a request that is answered"))
+            item.answer.set_exception(BadPacket("unexpected request"))
         else:
             item.answer.set_result(self._seal.seal(encode(answer)))
 

@@ -105,11 +105,12 @@ class Proposer:
             data = await asyncio.to_thread(compress_command, data)
         if len(data) > ENTRY_BYTES_MAX:
             rejection = Rejected(
-                RejectReason.LIMIT, f"{len(data)} bytes, above the {ENTRY_BYTES_MAX} of one entry"
+                RejectReason.LIMIT,
+                f"{len(data)} bytes exceeds the limit of {ENTRY_BYTES_MAX} for a log entry",
             )
             return Proposed(rejection, 0)
         if self._in_flight >= PROPOSALS_MAX:
-            raise Unavailable(f"this node already has {PROPOSALS_MAX} waiting writes; try again")
+            raise Unavailable(f"this node already has {PROPOSALS_MAX} pending writes; try again")
         self._in_flight += 1
         loop = asyncio.get_running_loop()
         started_s = loop.time()

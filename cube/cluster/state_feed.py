@@ -241,7 +241,7 @@ class StateFeed:
             entry = Entry(index, term, at_ms, decode_command(data))
         except BadPacket as error:
             raise TooOld(
-                f"this release is too old for its cluster, which uses what it does not support: {error}"
+                f"this release is too old for its cluster, which uses an unsupported feature: {error}"
             ) from error
         with self._writing:
             step = self._step(self.state, entry)
@@ -288,7 +288,7 @@ class StateFeed:
         with _gc_disabled():
             state = snapshot.load(data)
         if state.index > index:
-            raise BadPacket(f"a dump at index {index} holds a state of index {state.index}")
+            raise BadPacket(f"the dump for index {index} contains the state at index {state.index}")
         with self._writing:
             self._restore(state)
 
@@ -331,7 +331,7 @@ class StateFeed:
         with self._writing:
             state = replacement.complete(state, self._step)
             if self._replacement is not replacement or state.index != self.state.index:
-                raise Unavailable("too many log entries were applied since")
+                raise Unavailable("too many log entries were applied in the meantime")
             replaced = Replaced(self.state, state)
             self._restore(state)
         return replaced

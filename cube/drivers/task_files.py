@@ -170,7 +170,7 @@ class TaskFiles:
         if root is None:
             raise DriverFailed(
                 "no_memory_files",
-                f"secrets and configs require a tmpfs, and the agent can write to none of "
+                f"secrets and configs require a tmpfs, but the agent cannot write to any of "
                 f"{', '.join(self._roots)}",
                 transient=False,
             )
@@ -182,7 +182,9 @@ class TaskFiles:
             except FileExistsError:
                 if not _is_agent_owned(home):
                     raise DriverFailed(
-                        "files_taken", f"{home} is there and not this agent's", transient=False
+                        "files_taken",
+                        f"{home} already exists and is not owned by this agent",
+                        transient=False,
                     ) from None
         return home
 

@@ -148,7 +148,7 @@ def _replies(kernel: socket.socket) -> Iterator[bytes]:
             body = data[at + _HEADER.size : at + length]
             if kind in (_ERROR, _DONE):
                 if any(body[:4]):
-                    raise OSError("the kernel does not list TCP sockets")
+                    raise OSError("the kernel cannot list TCP sockets")
                 return
             yield body
             at += _aligned(length)

@@ -113,7 +113,7 @@ def encode(packet: Packet) -> bytes:
 def decode(data: bytes) -> Packet:
     """Decode a packet. Raise BadPacket for any input that encode() could not have produced."""
     if data[:1] != _VERSION:
-        raise BadPacket("gossip packet of another wire version")
+        raise BadPacket("gossip packet has an unsupported protocol version")
     try:
         return _decoder.decode(memoryview(data)[1:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

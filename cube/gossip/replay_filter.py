@@ -60,7 +60,7 @@ class _Window:
             return
         bit = 1 << -ahead if -ahead < WINDOW else 0
         if not bit or self.seen & bit:
-            raise StalePacket("a packet that was here before")
+            raise StalePacket("duplicate or outdated packet")
         self.seen |= bit
 
 
@@ -90,7 +90,7 @@ class ReplayFilter:
             self._windows.move_to_end(sender)
             return window is not None and self.note_restart(sender)
         if epoch < window.epoch:
-            raise StalePacket("a packet from before its sender's last start")
+            raise StalePacket("packet predates its sender's last restart")
         window.take(number)
         window.is_used = True
         self._windows.move_to_end(sender)

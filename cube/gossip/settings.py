@@ -69,17 +69,21 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
     (
         # A suspect needs time to learn of the suspicion and refute it.
         "suspicion_mult",
-        "must leave a suspect at least five gossip_ms",
+        "multiplied by probe_ms must be at least five times gossip_ms",
         lambda s: s.suspicion_mult * s.probe_ms >= 5 * s.gossip_ms,
     ),
     ("suspicion_max_mult", "must be at least 1", lambda s: s.suspicion_max_mult >= 1),
-    ("confirmations", "must be 0 to 10", lambda s: 0 <= s.confirmations <= 10),
-    ("indirect_probes", "must be 0 to 10", lambda s: 0 <= s.indirect_probes <= 10),
-    ("health_max", "must be 0 to 16", lambda s: 0 <= s.health_max <= 16),
+    ("confirmations", "must be between 0 and 10", lambda s: 0 <= s.confirmations <= 10),
+    ("indirect_probes", "must be between 0 and 10", lambda s: 0 <= s.indirect_probes <= 10),
+    ("health_max", "must be between 0 and 16", lambda s: 0 <= s.health_max <= 16),
     ("gossip_ms", "must be at least tick_ms", lambda s: s.gossip_ms >= s.tick_ms),
-    ("gossip_fanout", "must be 1 to 10", lambda s: 1 <= s.gossip_fanout <= 10),
-    ("retransmit_mult", "must be 1 to 10", lambda s: 1 <= s.retransmit_mult <= 10),
-    ("stats_retransmit_mult", "must be 1 to 10", lambda s: 1 <= s.stats_retransmit_mult <= 10),
+    ("gossip_fanout", "must be between 1 and 10", lambda s: 1 <= s.gossip_fanout <= 10),
+    ("retransmit_mult", "must be between 1 and 10", lambda s: 1 <= s.retransmit_mult <= 10),
+    (
+        "stats_retransmit_mult",
+        "must be between 1 and 10",
+        lambda s: 1 <= s.stats_retransmit_mult <= 10,
+    ),
     ("sync_ms", "must be at least probe_ms", lambda s: s.sync_ms >= s.probe_ms),
     ("reconnect_ms", "must be at least probe_ms", lambda s: s.reconnect_ms >= s.probe_ms),
     ("exchange_timeout_ms", "must be positive", lambda s: s.exchange_timeout_ms > 0),
@@ -88,7 +92,7 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
         # If members were forgotten sooner, a delayed "alive" rumour could revive a forgotten
         # member.
         "reap_ms",
-        "must be above dead_gossip_ms and ten times sync_ms",
+        "must be greater than dead_gossip_ms and ten times sync_ms",
         lambda s: s.reap_ms > max(s.dead_gossip_ms, 10 * s.sync_ms),
     ),
     ("pause_ms", "must be at least twice tick_ms", lambda s: s.pause_ms >= 2 * s.tick_ms),

@@ -155,7 +155,7 @@ class BlobKeeper:
         if self.full:
             others = set(self._members.places()) - {self._members.me}
             instead = "; push to another node" if others else ""
-            raise Unavailable(f"this node takes no more images: {self.full}{instead}")
+            raise Unavailable(f"this node cannot accept more images: {self.full}{instead}")
         if len(self._uploads) >= UPLOADS_MAX:
             raise Unavailable(
                 f"this node already has {UPLOADS_MAX} unfinished uploads; try again later"
@@ -189,9 +189,7 @@ class BlobKeeper:
         """
         found = self._uploads.get(upload)
         if found is None:
-            raise Unavailable(
-                "there is no such upload, or it was silent for too long; begin a new one"
-            )
+            raise Unavailable("the upload does not exist or has expired; start a new one")
         if found.is_busy:
             raise Unavailable("another request is writing to this upload")
         found.is_busy = True
@@ -304,7 +302,7 @@ class BlobKeeper:
             return None
         await transfer.wait(lambda: transfer.size_bytes is not None, SIZE_WAIT_S)
         if transfer.size_bytes is None:
-            raise Unavailable(f"{digest} has not begun to arrive on this node")
+            raise Unavailable(f"the transfer of {digest} to this node has not started")
         pieces = self.transfers.follow(transfer, first, None, is_last_sure=False)
         return Sending(transfer.size_bytes, pieces)
 
@@ -316,7 +314,7 @@ async def _read(reader: BlobReader, first: int, last: int | None) -> AsyncGenera
         while first < end:
             piece = await reader.read(first, min(PIECE_BYTES, end - first))
             if not piece:
-                raise Unavailable("the file became shorter while it was read")
+                raise Unavailable("the file was truncated while being read")
             first += len(piece)
             yield piece
     finally:

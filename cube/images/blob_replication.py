@@ -96,11 +96,11 @@ class BlobCopies:
                 else:
                     copies += 1
         if not copies:
-            raise Unavailable(f"no node that responds has {blob.digest}; push the image again")
+            raise Unavailable(f"no reachable node has {blob.digest}; push the image again")
         if copies >= COPIES:
             return Secured(copies)
         if not others:
-            return Secured(copies, "the cluster has one node")
+            return Secured(copies, "the cluster has only one node")
         return Secured(copies, "; ".join(reasons[:TARGETS_MAX]))
 
     async def _copy_to(self, blob: Blob, node: NodeId, is_here: bool) -> str:
@@ -128,5 +128,5 @@ class BlobCopies:
                 return held
             stalled = 0 if held.arrived_bytes > arrived_bytes else stalled + 1
             if stalled == STALLED_MAX:
-                raise Unavailable("the copy does not get on")
+                raise Unavailable("the transfer has stalled")
             arrived_bytes = held.arrived_bytes

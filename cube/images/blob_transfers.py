@@ -189,7 +189,7 @@ class BlobTransfers:
             finally:
                 await arriving.discard()
             _log.warning("blob_arrived_damaged digest=%s", transfer.digest)
-        raise Unavailable(f"{transfer.digest} arrived damaged {DAMAGED_MAX} times")
+        raise Unavailable(f"{transfer.digest} was damaged in transit {DAMAGED_MAX} times")
 
     async def _fill(self, transfer: Transfer, arriving: Arriving) -> None:
         """Download the rest of the blob, switching sources as needed.
@@ -272,7 +272,7 @@ class BlobTransfers:
                     raise transfer.failure
                 if tail is not transfer.tail and transfer.tail is not None and not transfer.is_done:
                     if offset > first:
-                        raise Unavailable(f"{transfer.digest} arrived damaged; try again")
+                        raise Unavailable(f"{transfer.digest} was damaged in transit; try again")
                     if tail is not None:
                         tail.leave()
                     tail = transfer.tail.take()

@@ -86,7 +86,9 @@ class HomeLoop:
                     failures, is_released = 0, False
                     await watch.run()
                 elif self.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
-                    raise VolumeFailed(FailureCode.NOT_POSTGRES, "no server listens on TCP")
+                    raise VolumeFailed(
+                        FailureCode.NOT_POSTGRES, "the server is not listening on TCP"
+                    )
             except VolumeFailed as error:
                 failures += 1
                 if failures <= FAILURES_MAX:

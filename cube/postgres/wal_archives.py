@@ -41,7 +41,7 @@ UPLOAD_TIMEOUT_S = 3_600.0
 _DATA, _WAL = f"{VOLUMES}/data", f"{VOLUMES}/wal"
 # restic would only warn about a file that the server has dropped, which begins with the oldest.
 _UPLOAD = """
-has_oldest() {{ [ -e {oldest} ] || {{ echo 'the server has dropped the WAL'; exit 1; }}; }}
+has_oldest() {{ [ -e {oldest} ] || {{ echo 'the server has already removed the WAL'; exit 1; }}; }}
 cd {directory} 2>&1 && has_oldest && restic "$@" 2>&1 && has_oldest
 """
 # Each piece gets an empty directory, so that restic follows no link that an earlier one has planted.

@@ -45,7 +45,7 @@ def kind_of(command: bytes) -> int:
 def check_data(command: bytes) -> None:
     """Raise BadPacket if the data entry is too short to contain a timestamp."""
     if len(command) < _STAMP.size:
-        raise BadPacket("a log entry is shorter than its stamp")
+        raise BadPacket("a log entry is shorter than its timestamp")
 
 
 def split(command: bytes) -> tuple[int, bytes]:

@@ -73,7 +73,7 @@ def continue_snapshot(journal: FileJournal, header: SnapshotHeader | None, path:
         align_journal(journal, header)
         journal.setRaftCommitIndex(max(journal.getRaftCommitIndex(), header.index))
     elif journal.first_index != 1:
-        raise BadPacket(f"{path} continues a snapshot that is missing")
+        raise BadPacket(f"{path} depends on a snapshot that is missing")
 
 
 def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
@@ -84,7 +84,7 @@ def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
     """
     if journal.first_index > header.index:
         raise BadPacket(
-            f"the journal starts at {journal.first_index}, its snapshot ends at {header.index}"
+            f"the journal starts at {journal.first_index}, but its snapshot ends at {header.index}"
         )
     is_continued = (
         header.index <= journal.last_index and journal.term_at(header.index) == header.term

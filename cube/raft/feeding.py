@@ -92,24 +92,24 @@ _decoder: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 def decode_answer(data: bytes) -> Answer:
     """Decode and validate a response to a log fetch (Entries or Piece), or raise BadPacket."""
     if len(data) > FEED_BYTES_MAX:
-        raise BadPacket(f"an answer of {len(data)} bytes")
+        raise BadPacket(f"the response is too large ({len(data)} bytes)")
     try:
         answer = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-        raise BadPacket(f"an answer cannot be read: {error}") from None
+        raise BadPacket(f"cannot decode the response: {error}") from None
     if isinstance(answer, Entries):
         index, term = answer.previous_index, answer.previous_term
         for command, entry_index, entry_term in answer.entries:
             index += 1
             if entry_index != index or entry_term < term or kind_of(command) not in _KINDS:
-                raise BadPacket(f"an answer has no entry where {index} should be")
+                raise BadPacket(f"the response has no valid entry at index {index}")
             term = entry_term
             if kind_of(command) == KIND_MEMBERS:
                 decode_members(command)
             elif kind_of(command) == KIND_DATA:
                 split(command)
         if index > answer.commit_index:
-            raise BadPacket("an answer has entries that are not committed")
+            raise BadPacket("the response contains uncommitted entries")
     return answer
 
 
@@ -156,7 +156,7 @@ class LogFeed:
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         """Return the entries after `position`. See cube.ports.log.Log."""
         if self._waiting >= FOLLOWERS_MAX:
-            raise Unavailable(f"{FOLLOWERS_MAX} members follow this one already")
+            raise Unavailable(f"this member already has {FOLLOWERS_MAX} followers")
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + min(wait_ms, WAIT_MS_MAX) / 1000
         self._waiting += 1
@@ -186,7 +186,7 @@ class LogFeed:
         if position.index > view.commit_index:
             if is_late:
                 raise Unavailable(
-                    f"this member has {view.commit_index}, and not yet {position.index}"
+                    f"this member is at index {view.commit_index} and has not reached {position.index} yet"
                 )
             return None
         if position.index < first_index or (
@@ -196,7 +196,7 @@ class LogFeed:
         start = position.index - first_index
         if entries[start][2] != position.term:
             raise Unavailable(
-                f"entry {position.index} is of another term here; one of the two nodes has an older disk"
+                f"entry {position.index} has a different term here; one of the two nodes has outdated data"
             )
         if (
             position.index == view.commit_index

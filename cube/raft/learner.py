@@ -68,7 +68,7 @@ class Learner:
         """
         member, office = self._member, answer.office
         if office.cluster != self._transport.cluster:
-            raise BadPacket("it is of another cluster, or of the history before a recovery")
+            raise BadPacket("the response is from another cluster, or from before a recovery")
         if member.is_leader or (member.is_voter and self._election.has_leader_contact()):
             return Taken(self.position(), is_current=office.is_current, is_more=False)
         if isinstance(answer, Piece):
@@ -99,12 +99,14 @@ class Learner:
         if index >= journal.first_index and journal.term_at(index) != term:
             if index > committed:
                 return
-            raise BadPacket(f"entry {index} is committed here in another term: another history")
+            raise BadPacket(
+                f"entry {index} is committed here with a different term; the logs have diverged"
+            )
         # number of received entries that are already committed locally
         known = max(0, committed - index)
         for _, known_index, known_term in answer.entries[:known]:
             if known_index >= journal.first_index and journal.term_at(known_index) != known_term:
-                raise BadPacket(f"entry {known_index} is committed here in another term")
+                raise BadPacket(f"entry {known_index} is committed here with a different term")
         fresh = answer.entries[known:]
         if not fresh:
             return
@@ -121,7 +123,7 @@ class Learner:
         try:
             index = snapshots.receive(source, [piece.data, piece.offset, piece.is_last])
             if index is None and piece.is_last:
-                raise BadPacket("a snapshot did not arrive whole")
+                raise BadPacket("received an incomplete snapshot")
             if index is None:
                 return snapshots.received_bytes(source)
             if snapshots.header is not None:

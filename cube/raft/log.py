@@ -60,8 +60,8 @@ _REFUSED = {
 }
 # Results that mean the command may have been applied.
 _UNKNOWN = {
-    Reason.LEADER_CHANGED: "the leader was lost on the way",
-    Reason.UNKNOWN_OUTCOME: "the log moved on while it was being sent",
+    Reason.LEADER_CHANGED: "the leader was lost during the request",
+    Reason.UNKNOWN_OUTCOME: "the log advanced while the entry was being sent",
 }
 
 
@@ -215,7 +215,7 @@ class PySyncObjLog:
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
         if len(data) > ENTRY_BYTES_MAX:
-            raise Unavailable(f"an entry is at most {ENTRY_BYTES_MAX} bytes, not {len(data)}")
+            raise Unavailable(f"entry too large: {len(data)} bytes, the limit is {ENTRY_BYTES_MAX}")
         return await self._commit(unstamped(data), timeout_ms)
 
     async def barrier(self, timeout_ms: int) -> int:
@@ -271,7 +271,7 @@ class PySyncObjLog:
         try:
             taken = await self._call(take, TAKE_MS)
         except OutcomeUnknown as error:
-            raise Unavailable(f"an answer could not be stored: {error}") from None
+            raise Unavailable(f"cannot store the response: {error}") from None
         if isinstance(taken, BadPacket):
             raise taken
         assert isinstance(taken, Taken)
@@ -330,8 +330,8 @@ class PySyncObjLog:
         deadline = pending.future.get_loop().call_later(
             timeout_ms / 1000,
             pending.give_up,
-            "it was still waiting at its deadline",
-            "no outcome before the deadline",
+            "timed out in the queue",
+            "timed out waiting for the result",
         )
         self._committing.increment()
         try:
@@ -359,7 +359,7 @@ class PySyncObjLog:
             async with asyncio.timeout((timeout_ms + BACKSTOP_MS) / 1000):
                 return await pending.future
         except TimeoutError:
-            raise OutcomeUnknown("no outcome before the deadline") from None
+            raise OutcomeUnknown("timed out waiting for the result") from None
         finally:
             self._pending.discard(pending)
 

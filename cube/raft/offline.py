@@ -113,7 +113,7 @@ class _ReadJournal(FileJournal):
 
     def __init__(self, directory: Path) -> None:
         if not find_segments(directory):
-            raise BadPacket(f"{directory} holds no log")
+            raise BadPacket(f"{directory} contains no Raft log")
         super().__init__(directory, fsync=False)
 
     def _find_segments(self) -> list[tuple[int, Path]]:
@@ -133,7 +133,7 @@ def read_contents(directory: Path) -> Contents:
     errors.
     """
     if not (directory / MEMBER).exists():
-        raise BadPacket(f"{directory} holds no member of a cluster")
+        raise BadPacket(f"{directory} does not belong to a cluster member")
     member = read_member(directory / MEMBER)
     header: SnapshotHeader | None = None
     data: bytes | None = None

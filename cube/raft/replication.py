@@ -144,8 +144,8 @@ class Replication:
     def _reject_contradiction(self, sender: Peer) -> NoReturn:
         """Raise an error for a message that contradicts a committed entry, which Raft forbids."""
         if sender in self._member.peers:
-            raise EntriesLost("a leader contradicts what is committed")
-        raise BadPacket("it contradicts a committed entry, and is not a voter here")
+            raise EntriesLost("the leader's log conflicts with committed entries")
+        raise BadPacket("the sender is not a voter, and its log conflicts with a committed entry")
 
     def _ack(self, peer: Peer, next_index: int, *, success: bool, reset: bool) -> None:
         """Queue an acknowledgement for flush_acks().

@@ -41,6 +41,6 @@ class RaftSettings(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not (0 < 3 * self.heartbeat_ms < self.election_min_ms < self.election_max_ms <= 3_000):
-            raise ValueError("need 3 × heartbeat_ms < election_min_ms < election_max_ms ≤ 3000")
+            raise ValueError("expected 3 × heartbeat_ms < election_min_ms < election_max_ms ≤ 3000")
         if self.snapshot_every < 2 or self.snapshot_tail < 1 or self.segment_bytes < 1:
-            raise ValueError("need snapshot_every ≥ 2, snapshot_tail ≥ 1 and segment_bytes ≥ 1")
+            raise ValueError("expected snapshot_every ≥ 2, snapshot_tail ≥ 1 and segment_bytes ≥ 1")

@@ -129,7 +129,7 @@ class SiteLoop:
             self._log_error(str(error))
             return
         self._sent = (mark, wanted)
-        self._log_error(f"it refuses its document: {refusal}" if refusal else "")
+        self._log_error(f"the proxy rejected its configuration: {refusal}" if refusal else "")
         if not refusal:
             _log.info("sites_served bytes=%d", len(wanted))
 
@@ -178,7 +178,7 @@ class SiteLoop:
     def _open(self, name: str) -> Certificate | None:
         pem = self._values.kept(name)
         if pem is None:
-            _log.error("certificate_not_used secret=%s cause=it does not open", name)
+            _log.error("certificate_not_used secret=%s cause=cannot decrypt the secret", name)
             return None
         try:
             return self._certificates.read(pem, name.removeprefix(CERT))
@@ -197,7 +197,7 @@ class SiteLoop:
             raise DriverFailed("no_directory", reason, transient=False)
         state = self._states.state
         if not _is_trusted_task(state, launch.task_id):
-            reason = f"no operator has submitted this version of {INGRESS_JOB}, or pushed its image"
+            reason = f"this version of {INGRESS_JOB} or its image did not come from an operator"
             raise DriverFailed("no_directory", reason, transient=False)
         self._announce(state, has_proxy=True)
         try:

@@ -28,7 +28,7 @@ HOSTS_MAX = 1_024  # maximum number of hosts tracked; the least recently seen ho
 # node's timeout (see http_join).
 LEADER_TIMEOUT_MS = 2_000
 
-_NEW_TOKEN_HINT = "`cube cluster join-token` creates a new one"
+_NEW_TOKEN_HINT = "create a new one with `cube cluster join-token`"
 
 
 class Consensus(Protocol):

@@ -157,7 +157,7 @@ class CaRotations:
         """
         rotation = self._state().trust.rotation
         if rotation is None or rotation.cluster_key_id != key_id(cluster_key):
-            raise Unavailable("this node has no rotation to this cluster key")
+            raise Unavailable("this node is not aware of a rotation to this cluster key")
         self._open_envelope(cluster_key, CA_KEY_PURPOSE, rotation.ca_key_sealed)
         self._keyring.offer(cluster_key)
         self._follow()

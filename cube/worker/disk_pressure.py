@@ -75,4 +75,4 @@ class DiskPressure:
         if self._inode_detectors.get(path, (None,))[0] != minimum:
             self._inode_detectors[path] = (minimum, LowSpaceDetector(minimum))
         is_low = self._inode_detectors[path][1].step(free)
-        return f"few inodes are free on {path} (df -i)" if is_low else ""
+        return f"{path} is running out of inodes (df -i)" if is_low else ""

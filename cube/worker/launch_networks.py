@@ -118,7 +118,7 @@ class LaunchNetworks:
         for port in () if task is None else task.ports:
             if is_host_ipv4(port.address) and not self._is_local(port.address):
                 message = (
-                    f"this node does not have the address {port.address} of port {port.host}; add a "
+                    f"this node does not have the address {port.address} for port {port.host}; add a "
                     "placement constraint for the node that has it"
                 )
                 raise DriverFailed(PORT_TAKEN, message, transient=False)
@@ -137,8 +137,8 @@ class LaunchNetworks:
         needs_isolation = bool(state.apps) or (group is not None and group.internal)
         if needs_isolation and node is not None and in_mesh(state.settings, node):
             message = (
-                "this task got no address in the network between tasks; if its replacement gets "
-                f"none either, run fewer containers on node {node.name}"
+                "this task was not assigned an address in the network between tasks; if this "
+                f"happens again, run fewer containers on node {node.name}"
             )
             raise DriverFailed("not_allowed", message, transient=False)
 
@@ -160,7 +160,7 @@ class LaunchNetworks:
                 raise DriverFailed("service_missing", f"env {name}: {found.text}", transient=True)
             address = address_of(state, node, client, found)
             if isinstance(address, NoAddress):
-                message = f"env {name}: no address of {text} holds here: {address.text}"
+                message = f"env {name}: {text} has no stable address on this node: {address.text}"
                 raise DriverFailed("network_missing", message, transient=False)
             env[name] = join_address(*address)
         return msgspec.structs.replace(launch, env=env | launch.env, env_services={})

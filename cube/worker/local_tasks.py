@@ -238,14 +238,14 @@ class DriverTasks:
             raise DriverFailed("no_driver", why, transient=False)
         async with self._lookups:
             endpoints = await driver.endpoints(task.id, task.attempt, port)
-        why = f"{task.name} does not listen on port {port}"
+        why = f"{task.name} is not listening on port {port}"
         try:
             for endpoint in endpoints:
                 try:
                     async with asyncio.timeout(CONNECT_TIMEOUT_S):
                         await endpoint.connect(port)
                 except TimeoutError:
-                    why = f"{task.name} does not respond on port {port}"
+                    why = f"{task.name} is not responding on port {port}"
                 except OSError:
                     continue
                 else:

@@ -17,7 +17,7 @@ from cube.worker.output_gc import OutputGc
 # nodes
 CLEAN_WAIT_S = 10.0
 NOT_YET = "this node is still catching up with its cluster"
-REMEMBERED = "the cluster still keeps the task's record"
+REMEMBERED = "the task is still in the cluster's history"
 
 _log = logging.getLogger(__name__)
 

@@ -66,7 +66,7 @@ class PortTests:
 
 
 def _name(port: LaunchPort) -> str:
-    return f"{port.protocol} port {port.host} of {port.address}"
+    return f"{port.protocol} port {port.host} on {port.address}"
 
 
 def _by(user: str) -> str:

@@ -54,7 +54,7 @@ async def test_saved_backup_is_listed_and_readable_only_by_owner(tmp_path: Path)
         (errno.ENOSPC, "is full; free some space"),
         (errno.EACCES, "the agent's user cannot read and write .*; change its owner"),
         (errno.EROFS, "cannot use .*: read-only file system"),
-        (None, "returns other data than was written"),
+        (None, "returned different data from what was written"),
     ],
 )
 async def test_failed_backup_write_leaves_no_file(
@@ -74,7 +74,7 @@ async def test_failed_backup_write_leaves_no_file(
 async def test_backup_fails_when_directory_is_missing_or_disk_is_too_full(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="does not exist; create it, or mount its disk"):
         await files_in(tmp_path / "none").found(CLUSTER)
-    with pytest.raises(Unavailable, match="where less than 1024 TiB would be free"):
+    with pytest.raises(Unavailable, match="less than 1024 TiB would remain free"):
         await files_in(tmp_path, 1 << 50).save("n1", sample_state)
 
 

@@ -119,13 +119,13 @@ def test_secrets_are_not_written_to_a_directory_or_symlink_planted_by_an_attacke
     trap = Path(memory, f"cube-{os.geteuid()}")
     trap.mkdir()
     trap.chmod(0o777)
-    with pytest.raises(DriverFailed, match="not this agent's"):
+    with pytest.raises(DriverFailed, match="not owned by this agent"):
         _ = TaskFiles(NODE, "process", [memory]).write(launch(file()), None)
     trap.rmdir()
     elsewhere = Path(memory, "elsewhere")
     elsewhere.mkdir()
     trap.symlink_to(elsewhere)
-    with pytest.raises(DriverFailed, match="not this agent's"):
+    with pytest.raises(DriverFailed, match="not owned by this agent"):
         _ = TaskFiles(NODE, "process", [memory]).write(launch(file()), None)
     TaskFiles(NODE, "process", [memory]).sweep(lambda _: False)
     assert list(elsewhere.iterdir()) == []

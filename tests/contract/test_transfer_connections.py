@@ -97,7 +97,7 @@ async def test_target_disconnects_when_another_node_has_the_address_of_the_sourc
     authority = Authority()
     tls = transfer_tls(tmp_path / TARGET, authority, TARGET)
     async with source(tmp_path, authority) as (port, _):
-        with pytest.raises(VolumeFailed, match="another node answers"):
+        with pytest.raises(VolumeFailed, match="a different node responded"):
             await connect(f"{HOST}:{port}", OTHER, tls)
 
 

@@ -8,7 +8,7 @@ from cube.model.errors import Unavailable
 from cube.model.images.repository import Blob, digest_of
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 
-ONE_NODE = Secured(1, "the cluster has one node")
+ONE_NODE = Secured(1, "the cluster has only one node")
 
 
 class FakeBlobs:

@@ -121,7 +121,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
     try:
         mesh = lab.mesh_of(1)
         assert (mesh.kind, mesh.public_key) == (MeshKind.KERNEL, "")
-        assert mesh.reason == "no way to other hosts: install wireguard-tools"
+        assert mesh.reason == "no connectivity to other hosts: install wireguard-tools"
         lab.apply()
         tasks = [lab.task(node, 2, "shop") for node in (1, 2, 3)]
         lab.apply()

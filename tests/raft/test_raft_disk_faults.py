@@ -108,7 +108,7 @@ async def test_single_member_with_full_disk_resumes_when_space_is_freed(
     log = await cluster.found(1)
     await log.propose(b"before", PROPOSE_MS)
     repair = break_disk(monkeypatch, tmp_path / "0", errno.ENOSPC, "pwrite")
-    with pytest.raises(Exception, match="deadline"):
+    with pytest.raises(Exception, match="timed out"):
         await log.propose(b"unsure", 300)
     assert log.status().role is RaftRole.VOTER
     assert cluster.replicas[0].payloads == [b"before"], "applied what is not on its disk"

@@ -170,7 +170,7 @@ class BackupFiles:
             os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)
         except BadPacket as error:
             raise Unavailable(
-                f"{self._directory} returns other data than was written ({error}); check its disk"
+                f"{self._directory} returned different data from what was written ({error}); check its disk"
             ) from None
         finally:
             with contextlib.suppress(OSError):
@@ -186,8 +186,8 @@ class BackupFiles:
         if disk.f_bavail * disk.f_frsize - size < self._free_min_bytes:
             minimum = format_size(self._free_min_bytes)
             raise Unavailable(
-                f"{self._directory} is on the disk of the data directory, where less than {minimum} would "
-                "be free; use another disk"
+                f"{self._directory} shares a disk with the data directory, and less than {minimum} would "
+                "remain free; use another disk"
             )
 
 
@@ -285,7 +285,7 @@ def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
     """
     size = os.fstat(file.fileno()).st_size - file.tell()
     if size != header.size:
-        raise BadPacket(f"it has {size} bytes of state, and should have {header.size}")
+        raise BadPacket(f"it has {size} bytes of state, expected {header.size}")
     found = StreamDigest()
     while data := file.read(min(READ_BYTES, header.size - found.size)):
         found.add(data)

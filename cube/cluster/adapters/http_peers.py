@@ -246,7 +246,7 @@ class HttpPeers:
         leader = problem.get("leader")
         if isinstance(leader, str) and leader:
             raise Redirected(leader)
-        detail = f"{address} answered {status}: {problem.get('detail', '')}"
+        detail = f"{address} returned HTTP status {status}: {problem.get('detail', '')}"
         if problem.get("code") == "node_removed":
             raise NodeRemoved(detail)
         raise _TimedOut(detail) if status == 504 else Unavailable(detail)

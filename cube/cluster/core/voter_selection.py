@@ -208,7 +208,7 @@ def may_transfer(view: LeaderView, address: str | None) -> str | None:
     if not view.is_live(address) or member.lag is None:
         return f"{member.name} is not responding"
     if member.lag > LAG_ENTRIES_MAX:
-        return f"{member.name} has not caught up: it lacks {member.lag} entries of the log"
+        return f"{member.name} has not caught up: it is {member.lag} log entries behind"
     return None
 
 
@@ -254,7 +254,7 @@ def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | No
     """
     if view.members[view.leader].is_registered:
         return None
-    why = f"{view.members[view.leader].name} leaves the cluster"
+    why = f"{view.members[view.leader].name} is leaving the cluster"
     to = choose_successor(view)
     if to is not None:
         return TransferLeadership(to, why)
@@ -310,7 +310,7 @@ def _why_removed(view: LeaderView, address: str, *, is_gone: bool) -> str:
     member = view.members[address]
     if is_gone:
         return f"{member.name or address} is no longer a member of the cluster"
-    return f"voter {member.name} has been silent for {format_duration(member.silent_ms)}"
+    return f"voter {member.name} has not responded for {format_duration(member.silent_ms)}"
 
 
 def _remove_surplus(view: LeaderView, wanted: int) -> Step | None:

@@ -87,7 +87,7 @@ def running(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: i
     inspected = find(client, node_labels, task_id, attempt)
     if inspected is None or not inspected["State"]["Running"]:
         raise DriverFailed(
-            "not_running", f"attempt {attempt} of task {task_id} does not run", transient=False
+            "not_running", f"attempt {attempt} of task {task_id} is not running", transient=False
         )
     return inspected
 
@@ -152,7 +152,7 @@ def check_network(client: Client, mode: str) -> None:
     except docker.errors.NotFound:
         raise DriverFailed(
             "network_missing",
-            f"this node has no network {mode}; run docker network create {mode} there, or change "
+            f"network {mode} not found on this node; run docker network create {mode} there, or change "
             "network_mode",
             transient=False,
         ) from None
@@ -282,7 +282,9 @@ def _create(
             continue
         if not node_labels.matches(existing["Config"]["Labels"]):
             raise DriverFailed(
-                "name_taken", f"a container {name} exists that Cube did not create", transient=False
+                "name_taken",
+                f"container {name} already exists and was not created by Cube",
+                transient=False,
             )
         return existing["Id"], existing["State"]["Status"]
     raise DriverFailed(
@@ -299,12 +301,12 @@ def attempts_so_far(client: Client, node_labels: NodeLabels, launch: Launch) -> 
         ):
             raise DriverFailed(
                 "attempt_superseded",
-                f"attempt {container.attempt} of task {launch.task_id} was started already",
+                f"attempt {container.attempt} of task {launch.task_id} has already been started",
                 transient=False,
             )
         if container.attempt < launch.attempt and _still_runs(client, container):
             raise DriverFailed(
-                "still_running", f"attempt {container.attempt} still runs", transient=True
+                "still_running", f"attempt {container.attempt} is still running", transient=True
             )
     return others
 
@@ -471,7 +473,7 @@ def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_log
         if not container.is_kept and _still_runs(client, container):
             raise DriverFailed(
                 "still_running",
-                f"attempt {container.attempt} of task {task_id} runs",
+                f"attempt {container.attempt} of task {task_id} is still running",
                 transient=True,
             )
     for container in task_containers:

@@ -405,7 +405,9 @@ class DockerDriver:
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
             def before_start(launch: Launch, container_id: str) -> None:
                 if image != own_image and blocks_engine(client, container_id):
-                    raise DriverFailed(_FILES_BLOCK, "its files would block Docker", transient=True)
+                    raise DriverFailed(
+                        _FILES_BLOCK, "the container's files would make Docker hang", transient=True
+                    )
                 self._before_start(launch, container_id)
 
             start_with = partial(

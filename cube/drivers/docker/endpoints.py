@@ -32,7 +32,7 @@ def endpoints(
     """Return the endpoints of a container's port. See cube.ports.task_sockets.TaskSockets."""
     inspected = containers.running(client, labels, task_id, attempt)
     if not cgroup_directories(inspected):
-        raise _unreachable("the Docker Engine does not run on the agent's host")
+        raise _unreachable("the Docker Engine is not running on the agent's host")
     pid, owner = inspected["State"]["Pid"], _network_owner(client, inspected)
     networks = owner["NetworkSettings"]["Networks"] or {}
     addresses = [network["IPAddress"] for network in networks.values() if network["IPAddress"]]
@@ -53,7 +53,7 @@ def endpoints(
         raise DriverFailed("not_running", "the container has exited", transient=False) from None
     except PermissionError:
         if not addresses or not _is_started_by_root(pid):
-            raise _unreachable("the agent is not root, and has no route to it") from None
+            raise _unreachable("the agent is not running as root and has no route to it") from None
         return [SocketEndpoint(address) for address in addresses]
     except OSError as error:  # the caller would take this for a failure of the engine
         raise _unreachable(error.strerror or str(error)) from None

@@ -263,7 +263,7 @@ async def _pid_of(engine: Engine, prepared: Prepared) -> int:
         if pid:
             return pid
         await asyncio.sleep(KILL_POLL_S)
-    raise DriverFailed("not_begun", "the engine has not started it", transient=True)
+    raise DriverFailed("not_begun", "the engine has not started the command", transient=True)
 
 
 def _is_in(pid: int, container_id: str) -> bool:

@@ -33,7 +33,7 @@ from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState
 
 OUTSIDE = "it was stopped outside Cube"
-ENGINE = "its engine was stopped"
+ENGINE = "the Docker Engine was stopped"
 
 # An exit is attributed to a signal only if it follows within this time. The limit is long because
 # users may give programs minutes to shut down. A program that keeps running for longer has ignored

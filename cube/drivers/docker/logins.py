@@ -28,7 +28,7 @@ _HELPER_FAILED = (
     TypeError,
     UserWarning,
 )
-LOGIN_FORMAT_HINT = "write USER:PASSWORD, or the content of a docker config.json with auths"
+LOGIN_FORMAT_HINT = "expected USER:PASSWORD, or the contents of a docker config.json with auths"
 # maximum concurrent lookups, including lookups that are stuck in a credential helper
 HOST_LOOKUPS_MAX = 64
 _host_lookups = threading.Semaphore(HOST_LOOKUPS_MAX)
@@ -81,16 +81,16 @@ def _login_from_secret(login: str, registry: str) -> dict[str, str]:
     if not login.lstrip().startswith("{"):
         user, colon, password = login.strip().partition(":")
         if not (user and colon and password):
-            raise _invalid("it is neither of these")
+            raise _invalid("invalid format")
         return {"username": user, "password": password, "serveraddress": registry}
     try:
         content = json.loads(login)
         auths = docker.auth.AuthConfig.parse_auth(content["auths"], raise_on_error=True)
     except (ValueError, KeyError, TypeError, AttributeError, docker.errors.DockerException):
-        raise _invalid("its auths cannot be read") from None
+        raise _invalid("cannot parse auths") from None
     credentials = docker.auth.AuthConfig({"auths": auths}).resolve_authconfig(registry)
     if not credentials:
-        raise _invalid(f"it has no login for {registry}")
+        raise _invalid(f"no login for {registry}")
     return dict(credentials)
 
 

@@ -76,8 +76,8 @@ def with_secret_options(launch: Launch) -> Launch:
             secret = files.pop(mount.target).data.decode(errors="replace").strip()
             if location := location_options(secret):
                 message = (
-                    f"secret {mount.options_secret} has {location[0].partition('=')[0]}=, so "
-                    f"changing it could hide the data at {mount.target}; move that to options"
+                    f"secret {mount.options_secret} contains {location[0].partition('=')[0]}=, so "
+                    f"changing it could hide the data at {mount.target}; put it in the mount's options"
                 )
                 raise DriverFailed("not_allowed", message, transient=False)
             options = ",".join(filter(None, [mount.options, secret]))

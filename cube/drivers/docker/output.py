@@ -69,7 +69,7 @@ class _TailMemory:
         if self._engine.tail_bytes + size_bytes > ALL_TAILS_BYTES_MAX:
             raise DriverFailed(
                 "too_many_streams",
-                "this node holds too much output for its readers; ask for fewer lines or for all",
+                "this node is buffering too much log output; request fewer lines, or the whole log",
                 transient=True,
             )
         self._change(size_bytes)

@@ -62,7 +62,7 @@ def check_paths(*paths: str) -> None:
     """
     for path in paths:
         if allowed.is_proc_path(path):
-            message = f"{path} belongs to the kernel; nothing can be mounted there"
+            message = f"cannot mount at {path}: the path is reserved for the kernel"
             raise DriverFailed("path_refused", message, transient=False)
 
 

@@ -72,7 +72,7 @@ def _stop(task_id: TaskId, container_id: str, client: Client) -> None:
         if not state["Running"]:
             return
         log.warning(
-            "docker_started_by_hand task=%s container=%s: it had ended before, so it is stopped",
+            "docker_started_by_hand task=%s container=%s: stopping it, because it had already exited",
             task_id,
             container_id[:12],
         )

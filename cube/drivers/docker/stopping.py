@@ -78,7 +78,7 @@ class ContainerStopper:
                     return ended
         raise hung or DriverFailed(
             "kill_failed",
-            f"attempt {attempt} of task {task_id} still runs {KILL_WAIT_MS // 1000}s after SIGKILL",
+            f"attempt {attempt} of task {task_id} is still running {KILL_WAIT_MS // 1000}s after SIGKILL",
             transient=True,
         )
 

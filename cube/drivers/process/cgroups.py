@@ -146,7 +146,7 @@ def detect(root: Path, parent: str, node_id: str) -> Cgroups:
         try:
             home.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            reason = f"cannot make {home}: {error.strerror}"
+            reason = f"cannot create {home}: {error.strerror}"
         else:
             if os.access(home, os.W_OK):
                 homes[controller] = home

@@ -103,7 +103,7 @@ def set_limit(limit: bytes) -> str:
     except (OSError, ValueError) as error:
         hard_limit = resource.getrlimit(int(number))[1]
         return (
-            f"cannot set ulimits.{name} to {soft} (hard: {hard}), the agent's own hard limit is "
+            f"cannot set ulimits.{name} to {soft} (hard: {hard}) with the agent's hard limit of "
             f"{hard_limit}: "
             f"{error}"
         )
@@ -117,16 +117,14 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
     """
     name = os.fsdecode(argv[0])
     folders = [b""] if b"/" in argv[0] else env.get(b"PATH", os.defpath.encode()).split(b":")
-    denied, absent = "", f"no {name} in PATH ({os.fsdecode(b':'.join(folders))})"
+    denied, absent = "", f"{name} not found in PATH ({os.fsdecode(b':'.join(folders))})"
     for folder in folders:
         path = os.path.join(folder, argv[0])
         try:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):
             if os.path.exists(path):
-                absent = (
-                    f"{os.fsdecode(path)} has an interpreter in its first line that does not exist"
-                )
+                absent = f"the interpreter in the first line of {os.fsdecode(path)} does not exist"
             elif folder == b"":
                 absent = f"{name} does not exist"
         except PermissionError:

@@ -167,7 +167,7 @@ class ProcessDriver:
             self._directory.chmod(0o711)
             if os.geteuid() == ROOT:
                 if os.lstat(self._directory).st_uid != ROOT:
-                    return f"{self._directory} must belong to root"
+                    return f"{self._directory} must be owned by root"
                 allow_traversal(self._directory)
             os.close(os.pidfd_open(os.getpid()))
         except OSError as error:
@@ -275,9 +275,9 @@ class ProcessDriver:
         task_id, attempt = identity
         for number in self._attempts.paths(task_id).numbers():
             if number > attempt:
-                raise permanent("attempt_superseded", f"attempt {number} was started already")
+                raise permanent("attempt_superseded", f"attempt {number} has already been started")
             if (await self.inspect(task_id, number)).state is RunState.RUNNING:
-                raise transient("still_running", f"attempt {number} of {task_id} runs")
+                raise transient("still_running", f"attempt {number} of {task_id} is still running")
             await self._finished((task_id, number))
 
     async def _outcome(self, identity: Identity) -> Observation:
@@ -407,7 +407,7 @@ class ProcessDriver:
 
     async def _end_for_disk(self, identity: Identity, quota: Quota, held: int) -> None:
         limit = format_size(quota.limit_bytes)
-        text = f"its directory holds {format_size(held)} ({held} bytes); resources.disk is {limit}"
+        text = f"its directory uses {format_size(held)} ({held} bytes); resources.disk is {limit}"
         await asyncio.to_thread(self._attempts.record_kill_reason, identity, DISK_EXCEEDED, text)
         await self.stop(*identity, "SIGKILL", 0)
 
@@ -441,7 +441,7 @@ class ProcessDriver:
         observation = await self.inspect(task_id, attempt)
         known = self._attempts.read((task_id, attempt))
         if observation.state is not RunState.RUNNING or known is None or known.run is None:
-            raise permanent("not_running", f"attempt {attempt} of {task_id} does not run")
+            raise permanent("not_running", f"attempt {attempt} of {task_id} is not running")
         run = known.run
         is_stop = number in (signal.SIGSTOP, signal.SIGTSTP)
         await asyncio.to_thread(signal_session, run.pid, run.start_time, number, wake=not is_stop)
@@ -453,7 +453,9 @@ class ProcessDriver:
 
     async def _kill(self, identity: Identity, watch: ProcessWatch) -> None:
         """Kill all of the attempt's processes, and wait for its supervisor to exit."""
-        async with deadline(KILL_WAIT_MS, "not_killed", "SIGKILL has no effect"):
+        async with deadline(
+            KILL_WAIT_MS, "not_killed", "the process is still running after SIGKILL"
+        ):
             for _ in range(KILL_WAIT_MS // KILL_ROUND_MS // 2):
                 known = self._attempts.read(identity)
                 await asyncio.to_thread(self._attempts.kill_round, identity, known)
@@ -471,7 +473,9 @@ class ProcessDriver:
         async with self._lock(task_id):
             for number in self._attempts.paths(task_id).numbers():
                 if (await self.inspect(task_id, number)).state is RunState.RUNNING:
-                    raise transient("still_running", f"attempt {number} of {task_id} runs")
+                    raise transient(
+                        "still_running", f"attempt {number} of {task_id} is still running"
+                    )
                 await self._finished((task_id, number))
             self._files.remove(task_id)  # remove the files before the task's user id can be reused
             await asyncio.to_thread(self._attempts.forget_task, task_id, keep_logs=keep_logs)
@@ -572,7 +576,7 @@ class ProcessDriver:
         observation = await self.inspect(*identity)
         order = self._attempts.order(identity) if observation.state is RunState.RUNNING else None
         if order is None:
-            raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} does not run")
+            raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} is not running")
         return order
 
     async def give_up(self) -> None:
@@ -598,5 +602,5 @@ class ProcessDriver:
 
 
 async def _wait_for_exit(supervisor: ProcessWatch) -> None:
-    async with deadline(FINISH_WAIT_MS, "supervisor_busy", "it does not stop"):
+    async with deadline(FINISH_WAIT_MS, "supervisor_busy", "the supervisor has not exited"):
         await supervisor.over.wait()

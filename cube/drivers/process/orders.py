@@ -41,14 +41,16 @@ Fields = list[tuple[str, bytes]]
 def check(launch: Launch, settings: ProcessSettings) -> None:
     """Raise DriverFailed if the launch spec is invalid or the process driver cannot run it."""
     if not SAFE_ID.fullmatch(launch.task_id) or launch.attempt < 1:
-        raise permanent("bad_id", f"not a task's identity: {launch.task_id!r}.{launch.attempt}")
+        raise permanent(
+            "bad_id", f"invalid task id or attempt: {launch.task_id!r}.{launch.attempt}"
+        )
     argv = launch.entrypoint + launch.command
     if not argv or not argv[0]:
         raise permanent("command_missing", 'a process requires a command: set command = ["…"]')
     texts = (*argv, *launch.env, *launch.env.values(), launch.working_dir)
     if any("\0" in text for text in texts) or any("=" in name or not name for name in launch.env):
         raise permanent(
-            "bad_launch", "a NUL in the command, or = in an environment variable's name"
+            "bad_launch", "the command contains a NUL byte, or an environment variable is invalid"
         )
     if launch.mounts:
         raise permanent(

@@ -44,8 +44,8 @@ def allow_traversal(directory: Path) -> None:
     closed = [str(path) for path in above.parents if not path.stat().st_mode & TRAVERSE_BY_OTHERS]
     if closed:
         LOG.warning(
-            "process_directories_closed directory=%s: tasks get to their own files only by relative "
-            "names; use another data_dir, or chmod o+x",
+            "process_directories_closed directory=%s: tasks can access their files only by relative "
+            "paths; use another data_dir, or run chmod o+x",
             closed[-1],
         )
 
@@ -118,7 +118,7 @@ def _make_owner(work: Path, user: User) -> None:
         key = "accounts" if user.is_own else "user"
         raise permanent(
             "not_allowed",
-            f"this host's user namespace has no account {user.uid}; its operator can set "
+            f"this host's user namespace does not map uid {user.uid}; an operator can set "
             f"[drivers.process] {key}",
         ) from None
 
@@ -153,4 +153,4 @@ def early_exit_message(attempts: Attempts, identity: Identity) -> str:
         text = path.read_text(errors="replace")
     except OSError:
         text = ""
-    return f"the supervisor exited at once: {text[-LOG_TAIL_BYTES:] or 'no output'}"
+    return f"the supervisor exited immediately: {text[-LOG_TAIL_BYTES:] or 'no output'}"

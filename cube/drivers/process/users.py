@@ -57,7 +57,7 @@ def user_of(launch: Launch, settings: ProcessSettings) -> User | None:
         raise permanent("not_allowed", message)
     if not launch.user and ROOT in (user.uid, user.gid):
         raise permanent(
-            "not_allowed", 'root must be requested in the job: user = "root" in its group'
+            "not_allowed", 'running as root must be explicit: set user = "root" in the group'
         )
     return user
 

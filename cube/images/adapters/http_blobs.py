@@ -69,7 +69,7 @@ class HttpBlobs(HttpPeers):
                     return
                 size = response.headers.get(BLOB_BYTES, "")
                 if response.status != 200 or not size.isdecimal():
-                    raise Unavailable(f"{address} answered {response.status}")
+                    raise Unavailable(f"{address} returned HTTP status {response.status}")
                 enlarge_receive_buffer(
                     None if response.connection is None else response.connection.transport
                 )
@@ -87,4 +87,4 @@ async def _pieces(response: aiohttp.ClientResponse, address: str) -> AsyncIterat
     except TimeoutError as error:
         raise Unavailable(f"{address} sent nothing for {STALL_TIMEOUT_S}s") from error
     except (aiohttp.ClientError, OSError) as error:
-        raise Unavailable(f"{address} broke off: {error}") from error
+        raise Unavailable(f"lost the connection to {address}: {error}") from error

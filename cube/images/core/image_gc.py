@@ -125,15 +125,15 @@ class ImageMemory:
         if image.users:
             return f"used by container {image.users[0]}"
         if names & wanted:
-            return "used by a task of this node, or by its history"
+            return "used by a current or past task on this node"
         if foreign := _foreign_name(image.names, record.names):
-            return f"tagged {foreign}, which was not done by Cube"
+            return f"tagged {foreign} outside Cube"
         if image.is_base:
             return "another image is based on it"
         unused_ms = now_ms - record.used_at_ms
         if unused_ms < self.unused_for_ms:
             least = format_duration(self.unused_for_ms)
-            return f"last used {format_duration(unused_ms)} ago, less than {least}"
+            return f"last used {format_duration(unused_ms)} ago (kept for {least})"
         return ""
 
     def may_remove(self, verdict: ImageVerdict, wanted: Set[str], now_ms: int) -> bool:

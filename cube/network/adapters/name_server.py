@@ -180,7 +180,7 @@ class AsyncNameServer:
             async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
                 return await (_query_tcp if is_tcp else _query_udp)(server, packet)
         except (OSError, EOFError) as error:
-            raise Unavailable(f"no answer from the name server {server}: {error!r}") from error
+            raise Unavailable(f"no response from name server {server}: {error!r}") from error
 
     def upstreams(self) -> tuple[str, ...]:
         """Return the name servers currently listed in resolv.conf.

@@ -44,25 +44,25 @@ def address_of(
     service_name = f"{service.job}.{service.group}"
     if client.networks is not None and set(client.networks).isdisjoint(networks):
         return NoAddress(
-            f"it is in no network with {service_name} (networks: {', '.join(networks)})"
+            f"the task shares no network with {service_name} (networks: {', '.join(networks)})"
         )
     if in_mesh(state.settings, node):
         job = state.job_named(service.job)
         number = 0 if job is None else job.addresses.get(service.group, 0)
         if not number:
-            return NoAddress(f"{service_name} has no address: all of the cluster's are taken")
+            return NoAddress(f"{service_name} has no address: all service addresses are in use")
         return service_address(state.settings.network.range, number), service.number
     if client.networks is None:
         return _on_host(state, node, service)
     if not state.settings.network.enabled:
         return NoAddress(
-            "the cluster has no network between tasks: cube cluster settings network=on"
+            "the network between tasks is disabled; run cube cluster settings network=on"
         )
     if node.facts.mesh.kind is not MeshKind.ENGINE:
         return NoAddress(_not_in_network_message(node))
     if service.spec.driver is DriverName.PROCESS or service.spec.docker.network_mode:
         return NoAddress(
-            f"{_not_in_network_message(node)}, and {service_name} is not on a network of its engine"
+            f"{_not_in_network_message(node)}, and {service_name} is not on a Docker network"
         )
     return engine_name(service), service.number
 
@@ -89,7 +89,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
             problems = [answer for answer in answers if isinstance(answer, NoAddress)]
             if problems and len(problems) == len(answers):
                 path = join(f"groups.{name}.env", variable)
-                messages.append(f"{path}: no address of {text} holds: {problems[0].text}")
+                messages.append(f"{path}: {text} has no stable address: {problems[0].text}")
     return messages
 
 
@@ -106,7 +106,7 @@ def scaling_warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     }
     tasks = state.tasks_of_job(job.id) if grown and state.kept_addresses else ()
     return [
-        f"clients that look {name} up only once, as nginx does, may keep using only its first "
+        f"clients that resolve {name} only once, as nginx does, may keep using only its first "
         f"task; restart them with cube restart {spec.name}/CLIENT"
         for name in sorted(grown & {task.group for task in tasks if task.live and task.number})
     ]
@@ -135,7 +135,7 @@ def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, 
     port = service.spec.ports.get(service.name)
     if not service.host or port is None:
         return NoAddress(
-            f"{_not_in_network_message(node)}, and {service_name} has no port of the host: write "
+            f"{_not_in_network_message(node)}, and {service_name} has no host port; set "
             "host = NUMBER"
         )
     return port.address or node.facts.local_host, service.host

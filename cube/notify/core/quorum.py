@@ -50,9 +50,9 @@ def lost_quorum(
         status.fault and f"{own_name} cannot write its log: {status.fault}",
         silent and f"not responding: {listed(sorted(silent), NAMED_MAX)}",
         silent and f"start their agents again, or check the network of {own_name}",
-        leased and f"tasks of {listed(leased, NAMED_MAX)} stop when their leases end",
+        leased and f"tasks of {listed(leased, NAMED_MAX)} will stop when their leases expire",
         f"{'other' if leased else 'running'} tasks keep running, but nothing can be changed or replaced",
-        f"what {own_name} shows about other nodes may be out of date",
+        f"{own_name}'s information about other nodes may be out of date",
     ]
     away = [node for node in nodes.values() if is_restarting(node, now_ms)]
     is_planned = bool(away) and set(voters) <= {node.facts.member for node in away}

@@ -52,7 +52,7 @@ def _cause(output: str, hide: Hide) -> str:
     lines = output.splitlines()
     # A server's log line begins with a time, which would make each failure look new.
     told = [found[0] for line in lines if (found := _CAUSE.search(line))]
-    text = told[0] if told else " ".join(lines[-2:]) or "a command has failed"
+    text = told[0] if told else " ".join(lines[-2:]) or "a command failed"
     return one_line(" ".join(hide(text).split()), DETAIL_CHARS_MAX)
 
 
@@ -65,7 +65,7 @@ async def limited(timeout_s: float | None) -> AsyncIterator[None]:
     except DriverFailed as error:
         raise VolumeFailed(FailureCode.ENGINE, error.message) from error
     except TimeoutError:
-        raise VolumeFailed(FailureCode.REPLICATION, "a command took too long") from None
+        raise VolumeFailed(FailureCode.REPLICATION, "a command timed out") from None
 
 
 class TaskShell:

@@ -41,7 +41,7 @@ ALLOCATE_BYTES = 256 << 10
 RESUME_BYTES = 1 << 20
 _SUFFIX = ".log"
 _HINT = (
-    "entries that this member acknowledged may lie there. Bring the file back as it was, or remove "
+    "entries that this member acknowledged may be lost; restore the original file, or remove "
     "this member from the cluster, delete its data directory and let it join again"
 )
 
@@ -93,7 +93,7 @@ class FileJournal:
         if paths:
             self._recover(paths)
             if not self._entries:
-                raise BadPacket(f"{directory} holds no entry: {_HINT}")
+                raise BadPacket(f"{directory} contains no log entries: {_HINT}")
         else:
             self.reset(1, 0)
             if self.fault:
@@ -381,7 +381,7 @@ class FileJournal:
             try:
                 heads.append(records.decode_head(contents[-1]))
                 if heads[-1].number != number:
-                    raise records.Damage(0, f"it is number {heads[-1].number} by its header")
+                    raise records.Damage(0, f"its header has segment number {heads[-1].number}")
             except records.Damage as damage:
                 raise _damage_error(path, damage) from None
         tail: records.Tail | None = None
@@ -407,7 +407,7 @@ class FileJournal:
             kind, index, term, content = found
             if kind == ENTRY:
                 if self._entries and index != self.last_index + 1:
-                    raise records.Damage(0, f"there is a hole before entry {index}")
+                    raise records.Damage(0, f"there is a gap before entry {index}")
                 self._entries.append((content, index, term))
                 segment.max_index = max(segment.max_index, index)
             elif kind == TRUNCATE:

@@ -93,7 +93,7 @@ def encode_head(head: SegmentHead) -> bytes:
 def decode_head(data: bytes) -> SegmentHead:
     """Decode a segment header. Raise Damage if it is invalid."""
     if len(data) < _SEGMENT.size or data[: len(MAGIC)] not in _CHECKSUMS:
-        raise Damage(0, "it does not begin like a segment of this version or the one before it")
+        raise Damage(0, "not a log segment in the current or previous format")
     magic, checksum, number, salt, previous_bytes = _SEGMENT.unpack_from(data)
     if _CHECKSUMS[magic](0, data[len(MAGIC) + 4 : _SEGMENT.size]) != checksum:
         raise Damage(0, "its header does not match its checksum")
@@ -124,7 +124,7 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     bad = offset  # first byte after the intact records
     size = len(data) if limit is None else limit
     if size > len(data):
-        raise Damage(len(data), f"it ends here, and should have {size} bytes")
+        raise Damage(len(data), f"the file is truncated, expected {size} bytes")
     while offset < size and (length := _mark_at(data, offset, salt, checksum)) is not None:
         batch, bad_offset = _batch_at(data, offset + _MARK.size, length, size, checksum)
         if bad_offset is not None:
@@ -136,10 +136,10 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     if limit is None:
         _expect_torn(data, salt, bad, checksum)
     elif bad != limit:
-        raise Damage(bad, f"the next segment shows that it was whole up to {limit}")
+        raise Damage(bad, f"the next segment shows that it was intact up to {limit}")
     if last_batch == 0:
         # A segment file gets its final name only after its first batch is synced.
-        raise Damage(offset, "its first batch is not whole")
+        raise Damage(offset, "its first batch is incomplete")
     yield Tail(offset, last_batch, 0 if limit is not None else len(data[offset:].rstrip(b"\0")))
 
 
@@ -163,7 +163,7 @@ def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
     later = data.find(_MARK_MAGIC, end)
     while later >= 0:
         if _mark_at(data, later, salt, checksum) is not None:
-            raise Damage(end, f"the mark at {later} shows that it was whole once")
+            raise Damage(end, f"the marker at byte {later} shows that this data had been synced")
         later = data.find(_MARK_MAGIC, later + 1)
 
 

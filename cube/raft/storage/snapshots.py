@@ -342,7 +342,7 @@ def _read_header(fd: int, path: Path) -> SnapshotHeader:
     """Read a snapshot's header. Verifying the checksum is left to the receiver."""
     raw = os.pread(fd, len(MAGIC) + _HEAD.size, 0)
     if len(raw) < len(MAGIC) + _HEAD.size or raw[: len(MAGIC)] not in _CHECKSUMS:
-        raise BadPacket(f"{path} is not a snapshot of this version or the one before it")
+        raise BadPacket(f"{path} is not a snapshot in the current or previous format")
     _, head_bytes = _HEAD.unpack_from(raw, len(MAGIC))
     try:
         return msgspec.msgpack.decode(os.pread(fd, head_bytes, len(raw)), type=SnapshotHeader)
@@ -393,7 +393,7 @@ def check_snapshot(path: Path) -> SnapshotHeader:
     with path.open("rb") as file:
         start = file.read(len(MAGIC) + _HEAD.size)
         if len(start) < len(MAGIC) + _HEAD.size or start[: len(MAGIC)] not in _CHECKSUMS:
-            raise BadPacket(f"{path} is not a snapshot of this version or the one before it")
+            raise BadPacket(f"{path} is not a snapshot in the current or previous format")
         checksum_of = _CHECKSUMS[start[: len(MAGIC)]]
         expected, head_bytes = _HEAD.unpack_from(start, len(MAGIC))
         first = file.read(max(READ_BYTES, head_bytes))

@@ -196,7 +196,7 @@ class Link:
                 return
             family, place = found
             if self._owner.tls is None and not is_loopback(place):
-                raise OSError("not a loopback address, and there is no TLS")
+                raise OSError("TLS is required for a non-loopback address")
             sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         except OSError as error:
             logger.debug("raft_dial_failed peer=%s error=%s", self.peer.id, error)
@@ -377,7 +377,7 @@ class Inbound:
         while self.is_open and len(buffer) - offset >= prefix:
             (length,) = wire.LENGTH.unpack_from(buffer, offset)
             if length > (wire.FRAME_BYTES_MAX if self.peer else wire.HELLO_BYTES_MAX):
-                raise BadPacket(f"a frame of {length} bytes")
+                raise BadPacket(f"invalid frame size: {length} bytes")
             end = offset + prefix + length
             if end > len(buffer):
                 break

@@ -122,7 +122,7 @@ class TlsStream:
         self.is_begun = True
         data = self._wire._recv(UNAUTHENTICATED_RECEIVE_BYTES)
         if data == b"":
-            raise ConnectionResetError("hung up in the handshake")
+            raise ConnectionResetError("connection closed during the TLS handshake")
         if data:
             self._incoming.write(data)
         try:
@@ -205,7 +205,7 @@ class TlsStream:
             self._wire.put(self._outgoing.read())
         self._wire.flush()
         if self._wire.pending_bytes > _TLS_REPLY_BYTES_MAX:
-            raise ConnectionResetError("does not read what it asks for")
+            raise ConnectionResetError("the peer is not reading TLS responses")
 
 
 Stream = PlainStream | TlsStream

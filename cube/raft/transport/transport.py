@@ -156,7 +156,7 @@ class PeerTransport:
             raise Unavailable(f"cannot listen on {self.listen_at}: {error}") from None
         if self.tls is None and not is_loopback(place):
             problem = f"{self.listen_at} is not a loopback address"
-            hint = "without TLS nodes talk on one host only"
+            hint = "without TLS, all nodes must be on the same host"
             raise BadConfig([ConfigError("bind.raft", problem, hint)])
         if is_wildcard_address(self.at):
             problem = f"other nodes cannot connect to {self.at}"
@@ -364,23 +364,23 @@ class PeerTransport:
     def on_hello(self, inbound: Inbound, message: Message) -> None:
         """Accept a connection's hello message. Raise BadPacket if the sender is not a member."""
         if message["type"] != wire.HELLO or message["sender"] == self.address:
-            raise BadPacket("not introduced")
+            raise BadPacket("expected a hello message from another member")
         if message["receiver"] != self.address or message["cluster"] != self.cluster:
             raise BadPacket("meant for another member or cluster")
         sender: str = message["sender"]
         if self.tls is not None:
             if inbound.node_id is None or message.get("node") != inbound.node_id:
-                raise BadPacket("it is not the node that its certificate says")
+                raise BadPacket("the sender's node id does not match its certificate")
             admit(self.tls, inbound.node_id, sender)
         address: str = message.get("at", original_address(sender))
         try:
             split_address(address)
         except OSError:
-            raise BadPacket("an address that cannot be dialled") from None
+            raise BadPacket("invalid sender address") from None
         link = self._links.get(sender)
         if link is None:
             if sum(guest_link.is_guest for guest_link in self._links.values()) >= GUESTS_MAX:
-                raise BadPacket("too many guests")
+                raise BadPacket("too many connections from non-members")
             link = self._links[sender] = Link(self, Peer(sender), is_guest=True)
         self._unauthenticated.pop(inbound, None)
         previous = self._inbound.pop(sender, None)
@@ -392,7 +392,7 @@ class PeerTransport:
 
     def on_message(self, peer: Peer, message: Message) -> None:
         if message["type"] == wire.HELLO:
-            raise BadPacket("introduced twice")
+            raise BadPacket("duplicate hello message")
         if not self.is_mute:
             self.on_peer_message(peer, message)
 

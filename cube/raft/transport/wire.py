@@ -74,9 +74,9 @@ def decode(body: bytes | bytearray | memoryview) -> Message:
         message: Any = _decoder.decode(body)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
         # Invalid UTF-8 raises ValueError, and unhashable keys raise TypeError.
-        raise BadPacket(f"a frame that is not msgpack: {error}") from None
+        raise BadPacket(f"the frame is not valid msgpack: {error}") from None
     if not isinstance(message, dict):
-        raise BadPacket("a frame that is not a message")
+        raise BadPacket("the frame is not a message")
     kind = message.get("type")
     required = _REQUIRED.get(kind) if isinstance(kind, str) else None
     if required is None or not isinstance(kind, str):
@@ -117,9 +117,9 @@ def _check_rest(kind: str, message: Message, known: int) -> None:
 def _check_response(message: Message) -> None:
     if "error" in message:
         if not Reason.SUCCESS < message["error"] <= Reason.UNKNOWN_OUTCOME:
-            raise BadPacket("apply_command_response: an unknown error")
+            raise BadPacket("apply_command_response: unknown error code")
     elif not ("log_idx" in message and "log_term" in message):
-        raise BadPacket("apply_command_response: neither a place nor an error")
+        raise BadPacket("apply_command_response: missing log position or error")
 
 
 def _check_append_entries(message: Message) -> None:
@@ -127,7 +127,9 @@ def _check_append_entries(message: Message) -> None:
         chunk = message["serialized"]
         kinds = [type(part) for part in chunk]
         if chunk and (kinds != [bytes, int, bool] or not 0 <= chunk[1] <= NUMBER_MAX):
-            raise BadPacket("append_entries: a snapshot chunk is (bytes, offset, is_last) or empty")
+            raise BadPacket(
+                "append_entries: a snapshot chunk must be (bytes, offset, is_last) or empty"
+            )
         return
     if not ("prevLogIdx" in message and "prevLogTerm" in message and "entries" in message):
         raise BadPacket("append_entries: neither entries nor a snapshot")
@@ -135,14 +137,14 @@ def _check_append_entries(message: Message) -> None:
     for entry in message["entries"]:
         index += 1
         if type(entry) is not list or len(entry) != 3:
-            raise BadPacket("append_entries: an entry is a list of three")
+            raise BadPacket("append_entries: an entry must be a list of three items")
         command, entry_index, entry_term = entry
         if (
             type(command) is not bytes
             or type(entry_index) is not int
             or type(entry_term) is not int
         ):
-            raise BadPacket("append_entries: an entry is (bytes, index, term)")
+            raise BadPacket("append_entries: an entry must be (bytes, index, term)")
         if entry_index != index or not term <= entry_term <= newest:
             raise BadPacket("append_entries: entries are not consecutive")
         term = entry_term
@@ -159,6 +161,6 @@ def _check_command(command: bytes) -> None:
     elif kind == KIND_MEMBERS:
         decode_members(command)
     elif kind not in KINDS:
-        raise BadPacket(f"append_entries: an entry of unknown kind {kind}")
+        raise BadPacket(f"append_entries: unknown entry kind {kind}")
     if len(command) > COMMAND_BYTES_MAX:
-        raise BadPacket(f"append_entries: an entry of {len(command)} bytes")
+        raise BadPacket(f"append_entries: invalid entry size: {len(command)} bytes")

@@ -138,7 +138,7 @@ class CaddyProxy:
         try:
             found = os.fstat(fd)
             if not stat.S_ISSOCK(found.st_mode) or found.st_nlink != 1:
-                raise OSError(f"{SOCKET} is not a socket of the proxy")
+                raise OSError(f"{SOCKET} is not the proxy's socket")
             async with (
                 aiohttp.ClientSession(
                     connector=aiohttp.UnixConnector(f"/proc/self/fd/{fd}"),

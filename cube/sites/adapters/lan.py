@@ -71,7 +71,7 @@ class LinuxLan:
         except OSError as error:
             is_confined = error.errno == errno.EAFNOSUPPORT  # by the unit of an earlier release
             hint = " (run cube agent install again)" if is_confined else ""
-            return AddressReport(address, Hindrance.FAILED, f"ARP fails: {error.strerror}{hint}")
+            return AddressReport(address, Hindrance.FAILED, f"ARP failed: {error.strerror}{hint}")
         return AddressReport(address, Hindrance.IN_USE if mac else None, mac)
 
     async def add(self, address: str, until_ms: int, *, announces: bool) -> None:
@@ -84,7 +84,7 @@ class LinuxLan:
                 raise OSError(code, os.strerror(code))
         except OSError as error:
             await self.close()
-            raise Unavailable(f"it cannot be added: {error.strerror or 'timed out'}") from error
+            raise Unavailable(f"cannot add the address: {error.strerror or 'timed out'}") from error
 
     async def _ask_adder(self, line: str) -> bytes:
         if self._adder is None:
@@ -107,7 +107,7 @@ class LinuxLan:
         try:
             return await self._in_thread(_remove, address)
         except OSError as error:
-            raise Unavailable(f"it cannot be removed: {error.strerror}") from error
+            raise Unavailable(f"cannot remove the address: {error.strerror}") from error
 
     async def close(self) -> None:
         if (adder := self._adder) is not None:

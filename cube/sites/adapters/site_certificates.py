@@ -110,23 +110,23 @@ def read(pem: bytes, host: str) -> Certificate:
     """
     chain, found = _CERTIFICATE.findall(pem), _KEY.search(pem)
     if not chain:
-        raise BadPacket("it has no certificate: BEGIN CERTIFICATE")
+        raise BadPacket("no certificate found (expected BEGIN CERTIFICATE)")
     if found is None:
-        raise BadPacket("it has no private key without a password: BEGIN PRIVATE KEY")
+        raise BadPacket("no unencrypted private key found (expected BEGIN PRIVATE KEY)")
     try:
         certificates = [x509.load_pem_x509_certificate(entry) for entry in chain]
     except ValueError:
-        raise BadPacket("a certificate in it is damaged") from None
+        raise BadPacket("one of the certificates is malformed") from None
     try:
         key = serialization.load_pem_private_key(found[0], password=None)
     except (ValueError, TypeError):
-        raise BadPacket("its private key is damaged, or has a password") from None
+        raise BadPacket("the private key is malformed or encrypted") from None
     if certificates[0].public_key() != key.public_key():
-        raise BadPacket("its key does not belong to its first certificate")
+        raise BadPacket("the private key does not match the first certificate")
     names = _names(certificates[0])
     if host not in names and wildcard_of(host) not in names:
-        listed_names = ", ".join(names[:NAMED_MAX]) or "nobody"
-        raise BadPacket(f"its first certificate is for {listed_names}, not for {host}")
+        listed_names = ", ".join(names[:NAMED_MAX]) or "no host name"
+        raise BadPacket(f"the first certificate is for {listed_names}, not for {host}")
     text = "".join(
         entry.public_bytes(serialization.Encoding.PEM).decode() for entry in certificates
     )
@@ -152,7 +152,7 @@ def _names(certificate: x509.Certificate) -> list[str]:
     except x509.ExtensionNotFound:
         return []
     except ValueError:
-        raise BadPacket("a certificate in it is damaged") from None
+        raise BadPacket("one of the certificates is malformed") from None
     return [name.lower() for name in extension.value.get_values_for_type(x509.DNSName)]
 
 

@@ -24,10 +24,12 @@ def wildcard_problem(settings: DnsSettings, name: str) -> str:
     """Return the reason why these settings cannot certify a wildcard, or ""."""
     if settings.covers(name):
         return ""
-    own = f"supply one in the secret {CERT}{name}"
+    own = f"supply a certificate in the secret {CERT}{name}"
     if settings.provider:
-        return f"{name} is outside the dns_zone {settings.zone}, so it gets no certificate; {own}"
-    return f"a wildcard certificate needs the cluster settings dns_provider and dns_zone; or {own}"
+        return (
+            f"{name} is outside the dns_zone {settings.zone}, so no certificate is ordered; {own}"
+        )
+    return f"wildcards require the cluster settings dns_provider and dns_zone; set them, or {own}"
 
 
 def listing_problem(name: str, listing: Listing) -> str:

@@ -14,7 +14,7 @@ _REASONS = {
     Hindrance.OTHER_LAN: "it is not a host address of any connected LAN",
     Hindrance.OWN: "it is one of the host's own addresses",
     Hindrance.NOT_ROOT: "the agent is not root",
-    Hindrance.IN_USE: "another machine ({}) answers for it",
+    Hindrance.IN_USE: "another machine ({}) is already using it",
     Hindrance.FAILED: "{}",
 }
 

@@ -130,7 +130,7 @@ def _port_problems(state: ClusterState, job: Job, name: str) -> list[_Problem]:
     if not uses_image_port(job.spec.groups[name]):
         return []
     hints = (
-        "name the port: `expose: [PORT]` in a compose file, or ports.http.target in a job file",
+        "specify the port: `expose: [PORT]` in a compose file, or ports.http.target in a job file",
     )
     if outside := _outside_network(state):
         return [(outside, (), hints)]
@@ -151,7 +151,7 @@ def _outside_network(state: ClusterState) -> str:
         return ""
     return (
         f"not served on {listed(names, NAMES_SHOWN_MAX)}: without the network between tasks, a site "
-        "needs a port number instead of the image's port"
+        "must specify its port number"
     )
 
 
@@ -203,7 +203,9 @@ def _problems(state: ClusterState) -> list[_Problem]:
         last = max(tasks, key=lambda task: task.state_at_ms, default=None)
         why = "" if last is None else last.message or last.reason
         reasons = (Reason("proxy", why),) if why else ()
-        return [(f"no task of {INGRESS_JOB} serves", reasons, (f"cube why {INGRESS_JOB}",))]
+        return [
+            (f"no task of {INGRESS_JOB} is serving requests", reasons, (f"cube why {INGRESS_JOB}",))
+        ]
     return [*_foreign_nodes(state, proxies), *_ports_taken(state)]
 
 
@@ -228,15 +230,15 @@ def _why_missing(state: ClusterState) -> _Problem:
         holders = state.published.get(port_key(port, Protocol.TCP))
         if holders:
             name = state.jobs[holders[0]].name
-            hint = f"leave port {port} out of {name}, or ingress out of this job"
-            return (f"port {port} of every node is job {name}'s", (), (hint,))
+            hint = f"remove port {port} from {name}, or remove ingress from this job"
+            return (f"port {port} is published on every node by job {name}", (), (hint,))
     for job in sorted(state.jobs.values(), key=lambda job: job.id):
         for group in job.spec.groups.values() if job.listed else ():
             for port_spec in group.ports.values():
                 if port_spec.protocol is Protocol.TCP and port_spec.host in (HTTP_PORT, HTTPS_PORT):
-                    hint = f"leave port {port_spec.host} out of {job.name}"
-                    return (f"port {port_spec.host} of hosts is job {job.name}'s", (), (hint,))
-    return (f"job {INGRESS_JOB}, which serves sites, is not there yet", (), ())
+                    hint = f"remove port {port_spec.host} from {job.name}"
+                    return (f"host port {port_spec.host} is used by job {job.name}", (), (hint,))
+    return (f"job {INGRESS_JOB}, which serves sites, does not exist yet", (), ())
 
 
 def _ports_taken(state: ClusterState) -> list[_Problem]:
@@ -249,8 +251,8 @@ def _ports_taken(state: ClusterState) -> list[_Problem]:
         if ports and is_up and in_mesh(state.settings, node):
             users = (node.facts.mesh.user_of(port_key(p, Protocol.TCP)) for p in ports)
             named = " and ".join(map(str, ports)) + "".join(dict.fromkeys(users))
-            taken.append(Reason("port", f"on {node.name} another program has port {named}"))
+            taken.append(Reason("port", f"on {node.name}, another program is using port {named}"))
     if not taken:
         return []
-    hint = "end it there, or lead the site's name to other nodes only"
+    hint = "stop that program, or point the site's DNS records only to other nodes"
     return [(f"not served by {len(taken)} of {len(state.nodes)} nodes", tuple(taken), (hint,))]

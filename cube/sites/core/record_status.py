@@ -44,12 +44,19 @@ def _status(
         return DnsStatus.FAILED, problem
     if not is_site:
         after = format_duration(FORGET_MS)
-        return DnsStatus.REMOVED, f"its site is gone, so its records are deleted within {after}"
+        return (
+            DnsStatus.REMOVED,
+            f"the site was removed, so its records will be deleted within {after}",
+        )
     if known.foreign:
         records = ", ".join(map(str, known.foreign))
         return DnsStatus.FOREIGN, f"Cube did not create {records}{_source(known)}"
     if not known.kept:
-        why = "no node serves sites yet" if name in state.dns_names else "it has not been read yet"
+        why = (
+            "no node serves sites yet"
+            if name in state.dns_names
+            else "the records have not been read yet"
+        )
         return DnsStatus.WAITING, why
     return DnsStatus.KEPT, ""
 
@@ -59,14 +66,14 @@ def _source(known: DnsName) -> str:
 
 
 def _outside(zone: str) -> str:
-    return f"it is not in the zone {zone}, so Cube does not keep its DNS records"
+    return f"it is not in the zone {zone}, so Cube does not manage its DNS records"
 
 
 def _problem(state: ClusterState, known: DnsName) -> str:
     if known.failure is not None:
         return str(known.failure)
     if not known.foreign and not any(map(public_addresses, state.nodes.values())):
-        return "no node has an IP address for it, because --public names a host"
+        return "no node has an IP address for it, because --public is a host name"
     if not known.foreign and known.ttl_s > (ttl_s := state.settings.ingress.dns.ttl_s):
         return (
             f"the TTL is {known.ttl_s} s instead of {ttl_s} s, which delays a failover; "

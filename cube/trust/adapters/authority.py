@@ -97,7 +97,7 @@ def issue(
     assert ca.public_key() == ca_key.public_key(), "the CA's key is another's"
     alternatives: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(identity))]
     if len(names) > NAMES_MAX:
-        raise BadPacket(f"{len(names)} names in one certificate")
+        raise BadPacket(f"too many names for one certificate: {len(names)}")
     alternatives += [_general_name(name) for name in names]
     builder = (
         _certificate_builder(
@@ -142,7 +142,7 @@ def read_node_certificate(certificate_pem: str) -> NodeCertificate:
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except (x509.ExtensionNotFound, ValueError) as error:
-        raise BadPacket("a certificate without a node's name") from error
+        raise BadPacket("the certificate has no node name") from error
     identity = identity_of(extension.value.get_values_for_type(x509.UniformResourceIdentifier))
     return NodeCertificate(
         cluster_id=identity.cluster_id,
@@ -180,7 +180,7 @@ def read_peer(certificate_der: bytes) -> tuple[CertificateIdentity, str]:
         certificate = x509.load_der_x509_certificate(certificate_der)
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except (x509.ExtensionNotFound, ValueError) as error:
-        raise BadPacket("a certificate without a node's name") from error
+        raise BadPacket("the certificate has no node name") from error
     uris = extension.value.get_values_for_type(x509.UniformResourceIdentifier)
     return identity_of(uris), _key_hash(certificate)
 
@@ -221,7 +221,7 @@ def identity_of(uris: Sequence[str]) -> CertificateIdentity:
     Raise BadPacket unless the URIs name exactly one node.
     """
     if len(uris) != 1:
-        raise BadPacket(f"a certificate with {len(uris)} names of nodes")
+        raise BadPacket(f"the certificate has {len(uris)} node names, expected 1")
     try:
         return parse_node_uri(uris[0])
     except ValueError as error:
@@ -235,11 +235,11 @@ def verify_issued(certificate_pem: str, ca_pem: str, key_pem: str) -> None:
     """
     certificate = _certificate(certificate_pem)
     if certificate.public_key() != _key(key_pem).public_key():
-        raise BadPacket("a certificate for another key")
+        raise BadPacket("the certificate does not match the key")
     try:
         certificate.verify_directly_issued_by(_certificate(ca_pem))
     except (InvalidSignature, ValueError, TypeError) as error:
-        raise BadPacket("a certificate that this cluster's CA has not issued") from error
+        raise BadPacket("the certificate was not issued by this cluster's CA") from error
 
 
 def node_of(certificate_pem: str) -> CertificateIdentity:
@@ -302,13 +302,13 @@ def _general_name(name: str) -> x509.GeneralName:
     try:
         return x509.DNSName(name)
     except ValueError as error:
-        raise BadPacket("a host with an invalid name") from error
+        raise BadPacket("invalid host name") from error
 
 
 def _requested_key(request_pem: str) -> ec.EllipticCurvePublicKey:
     """Return the public key of a signing request. Raise BadPacket if the request is invalid."""
     if len(request_pem) > PEM_CHARS_MAX:
-        raise BadPacket("a signing request that is too long")
+        raise BadPacket("the signing request is too long")
     try:
         request = x509.load_pem_x509_csr(request_pem.encode())
         key = request.public_key()
@@ -316,15 +316,15 @@ def _requested_key(request_pem: str) -> ec.EllipticCurvePublicKey:
     except (ValueError, TypeError, InvalidSignature) as error:
         raise BadPacket("not a signing request") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise BadPacket("a signing request for a key that is not P-256")
+        raise BadPacket("the signing request must use a P-256 key")
     if not is_signed:
-        raise BadPacket("a signing request that its key has not signed")
+        raise BadPacket("the signing request has an invalid signature")
     return key
 
 
 def _certificate(pem: str) -> x509.Certificate:
     if len(pem) > PEM_CHARS_MAX:
-        raise BadPacket("a certificate that is too long")
+        raise BadPacket("the certificate is too long")
     try:
         return x509.load_pem_x509_certificate(pem.encode())
     except ValueError as error:
@@ -338,7 +338,7 @@ def _key(pem: str) -> ec.EllipticCurvePrivateKey:
         # The original exception may quote the private key.
         raise BadPacket("not a private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise BadPacket("not a private key of ours")
+        raise BadPacket("unsupported private key type")
     return key
 
 

@@ -119,9 +119,9 @@ class AesSeal:
                 nonce, data[nonce_at + NONCE_BYTES :], data[:nonce_at] + self._cluster
             )
         except (InvalidTag, ValueError) as error:
-            raise BadPacket("not sealed by a member of this cluster") from error
+            raise BadPacket("not encrypted by a member of this cluster") from error
         if len(plain) < 16:
-            raise BadPacket("a sealed packet without numbers")
+            raise BadPacket("the packet has no sequence number")
         # Cache the cipher only after authentication, so that forged packets cannot fill the cache.
         self._cache_cipher(key, sender, cipher)
         epoch, number = int.from_bytes(plain[:8], "big"), int.from_bytes(plain[8:16], "big")
@@ -136,16 +136,16 @@ class AesSeal:
     def _parse(self, data: bytes) -> tuple[bytes, bytes, int]:
         """Return the packet's sender, key id and nonce offset."""
         if len(data) < 6 + NONCE_BYTES + TAG_BYTES or data[0] != SEALED_VERSION:
-            raise BadPacket("not a sealed packet")
+            raise BadPacket("not an encrypted packet")
         length = data[5]
         nonce_at = 6 + length
         if not 0 < length <= SENDER_BYTES_MAX or len(data) < nonce_at + NONCE_BYTES + TAG_BYTES:
-            raise BadPacket("not a sealed packet")
+            raise BadPacket("not an encrypted packet")
         key, sender = data[1:5], data[6:nonce_at]
         if key not in self._keys:
-            raise BadPacket("sealed with a key that is not in use here")
+            raise BadPacket("encrypted with an unknown key")
         if sender == self._me:
-            raise BadPacket("a packet of this node's own")
+            raise BadPacket("the packet was sent by this node")
         return sender, key, nonce_at
 
     def _check_replay(self, sender: str, epoch: int, number: int) -> None:
@@ -190,7 +190,7 @@ def _text(sender: bytes) -> str:
     try:
         return sender.decode("ascii")
     except UnicodeDecodeError as error:
-        raise BadPacket("a sender with an invalid id") from error
+        raise BadPacket("invalid sender id") from error
 
 
 def _read(disk: Disk) -> ReplayState:

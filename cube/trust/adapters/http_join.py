@@ -59,19 +59,19 @@ class HttpJoin:
         path = f"{BOOTSTRAP_PATH}?nonce={nonce}"
         status, body = await self._call("GET", address, path, b"", unverified_context())
         if status != 200:
-            raise Unavailable(f"{address} answered {status}")
+            raise Unavailable(f"{address} returned HTTP status {status}")
         try:
             opened = open_envelope(shared_envelope_key(shared), bootstrap_purpose(nonce), body)
             return msgspec.json.decode(opened, type=BootstrapView)
         except BadPacket:
-            raise Unavailable(f"{address} has another [cluster] secret_file") from None
+            raise Unavailable(f"{address} has a different [cluster] secret_file") from None
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise Unavailable(f"{address} is not a Cube agent of this release") from error
 
     async def ca(self, address: str) -> str:
         status, body = await self._call("GET", address, CA_PATH, b"", unverified_context())
         if status != 200:
-            raise Unavailable(f"{address} answered {status}: it has no CA")
+            raise Unavailable(f"{address} has no CA (HTTP status {status})")
         try:
             return body.decode("ascii")
         except UnicodeDecodeError as error:
@@ -126,4 +126,4 @@ def _answer_or_refusal(address: str, status: int, body: bytes, kind: type[T]) ->
     except (msgspec.MsgspecError, ValueError, RecursionError):
         # Drop the original exception, because it might quote a key.
         raise Unavailable(f"{address} is not a Cube agent of this release") from None
-    raise Unavailable(f"{address} answered {status}")
+    raise Unavailable(f"{address} returned HTTP status {status}")

@@ -134,15 +134,15 @@ class NodeTls:
         node it claims to be. A later call may reject a peer that was accepted before.
         """
         if self._cluster_id is None:
-            raise BadPacket("this node belongs to no cluster yet")
+            raise BadPacket("this node has not joined a cluster yet")
         # Call getpeercert() without binary_form first, because only that form returns an empty
         # result for an unverified certificate.
         certificate_der = connection.getpeercert() and connection.getpeercert(binary_form=True)
         if not certificate_der:
-            raise BadPacket("a peer without a certificate")
+            raise BadPacket("the peer sent no certificate")
         identity, key = read_peer(certificate_der)
         if identity.cluster_id != self._cluster_id:
-            raise BadPacket("a certificate of another cluster")
+            raise BadPacket("the certificate belongs to another cluster")
         rejection_reason = self._rejection_reason(identity.node_id, key, certificate_der)
         if rejection_reason:
             raise BadPacket(rejection_reason)

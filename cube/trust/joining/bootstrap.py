@@ -89,23 +89,25 @@ def bootstrap_step(
         return Wait(f"waiting for {', '.join(missing)}")
     views_by_id = {view.node_id: view for _, view in views if view is not None}
     if len(views_by_id) != expect:
-        return Wait(f"bootstrap_expect is {expect}, and the list leads to {len(views_by_id)} nodes")
+        return Wait(
+            f"bootstrap_expect is {expect}, but the join list resolves to {len(views_by_id)} nodes"
+        )
     if me not in views_by_id:
         return Wait("the join list does not contain this node")
     mismatched = sorted(node_id for node_id, view in views_by_id.items() if view.expect != expect)
     if mismatched:
-        return Wait(f"bootstrap_expect differs at {', '.join(mismatched)}")
+        return Wait(f"bootstrap_expect is different on {', '.join(mismatched)}")
     lowest = min(views_by_id)
     if vouches_for is None:
         return Vouch(lowest)
     if vouches_for not in views_by_id:
         return Wait(
-            f"this node agreed to {vouches_for} as the first node, and that node is missing; "
+            f"this node agreed to {vouches_for} as the first node, but that node is missing; "
             "if its disk is lost, empty all data directories and start again"
         )
     if vouches_for == me and all(view.vouches_for == me for view in views_by_id.values()):
         return Create()
-    return Wait("waiting for every node to agree on the first one")
+    return Wait("waiting for every node to agree on which node creates the cluster")
 
 
 # Creating the cluster's CA and tokens

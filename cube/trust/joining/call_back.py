@@ -74,7 +74,7 @@ class CallBackService:
         if refusal := await self._screen(host, request.secret, request.node_id):
             return refusal
         if self._calls.locked():
-            return EnrolRefusal(RefusalCode.NOT_READY, "many hosts are joining at the moment")
+            return EnrolRefusal(RefusalCode.NOT_READY, "too many hosts are joining at the moment")
         source = "" if host == request.at.host else host
 
         async def test_source() -> tuple[str, ...]:
@@ -169,15 +169,15 @@ def _ports_of(node: JoinRequest) -> AgentPorts:
 
 
 def _host_unreachable(host: str, report: CallBackReport, ports: str) -> Unreachable:
-    why = f"{report.caller} got no answer from {host} on {', '.join(report.silent)}"
+    why = f"{report.caller} got no response from {host} on {', '.join(report.silent)}"
     if report.source and not report.silent_at_source:
-        hint = f"--advertise {report.source}    where it does reach this host"
+        hint = f"--advertise {report.source}    the cluster can reach this host at that address"
     else:
         if report.source:
             why += f", nor from {report.source} on {', '.join(report.silent_at_source)}"
         hint = (
             f"open {ports} in this host's firewall, and forward them in its router\n"
-            "--advertise ADDRESS    if it has another address; without open ports, one in a VPN"
+            "--advertise ADDRESS    if this host has another address, such as a VPN address"
         )
     what = f"the cluster cannot reach this host at {host}"
     return Unreachable(what, f"{why}; {_TOKEN_KEPT}", hint)

@@ -142,7 +142,7 @@ class EnrolmentService:
                 return refusal
         state = self._state()
         if not _NODE_ID.fullmatch(node_id):
-            return EnrolRefusal(RefusalCode.INVALID, "no id of a node")
+            return EnrolRefusal(RefusalCode.INVALID, "invalid node id")
         if state.trust.is_removed(node_id):
             return EnrolRefusal(
                 RefusalCode.REMOVED,
@@ -173,7 +173,9 @@ class EnrolmentService:
             keys, (ca_pem, ca_key_sealed) = self._keyring.known, state.trust.signing_ca
             ca_key = open_sealed(keys, self._open_envelope, CA_KEY_PURPOSE, ca_key_sealed)
         except (BadPacket, Unavailable) as error:
-            return EnrolRefusal(RefusalCode.NOT_READY, f"this node cannot sign: {error}")
+            return EnrolRefusal(
+                RefusalCode.NOT_READY, f"this node cannot sign certificates: {error}"
+            )
         identity = CertificateIdentity(state.cluster_id, NodeRole.NODE, node_id)
         try:
             return self._certificates.issue(

@@ -175,7 +175,5 @@ class Joiner:
                     return address, grant
                 self._report_obstacle(f"joining: {address} is still creating its cluster")
                 return None
-        self._report_obstacle(
-            f"joining: sent from node to node {REDIRECTS_MAX} times, without a leader"
-        )
+        self._report_obstacle(f"joining: no leader found after {REDIRECTS_MAX} redirects")
         return None

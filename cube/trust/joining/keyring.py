@@ -59,7 +59,7 @@ class Keyring:
         """Return the node's keys. Raise Unavailable if it has none."""
         if self.now is None:
             raise Unavailable(
-                f"this data directory belongs to a cluster and has no {KEYS}; put the file back, or "
+                f"this data directory belongs to a cluster but has no {KEYS}; restore the file, or "
                 "start with an empty data directory as a new node"
             )
         return self.now
@@ -118,7 +118,7 @@ def cluster_gossip_keys(
     for key in trust.gossip_keys:
         secret = open_sealed(keys, open_envelope, GOSSIP_PURPOSE, key.sealed)
         if len(secret) != KEY_BYTES or key_id(secret) != key.id:
-            raise BadPacket(f"gossip key {key.id} is not what it says")
+            raise BadPacket(f"gossip key {key.id} does not match its id")
         found[key.id] = secret
     return tuple(sorted(found.values(), key=lambda secret: key_id(secret) != trust.gossip_in_use))
 

@@ -159,12 +159,12 @@ async def _check_unpacking(script: _Script) -> None:
         if _DISK_FULL.search(tail):
             raise VolumeFailed(FailureCode.NO_SPACE)
         if _ESCAPES in tail:
-            raise VolumeFailed(FailureCode.BAD_ARCHIVE, "a path leads out of the volume")
+            raise VolumeFailed(FailureCode.BAD_ARCHIVE, "a path points outside the volume")
         if error := _ERROR.search(tail):
             detail = one_line(error[1].decode(errors="replace"), DETAIL_CHARS_MAX)
             raise VolumeFailed(FailureCode.BAD_ARCHIVE, detail)
     if script.result.exit_code == _EMPTY:
-        raise VolumeFailed(FailureCode.BAD_ARCHIVE, "it has no files")
+        raise VolumeFailed(FailureCode.BAD_ARCHIVE, "it contains no files")
     if script.result.exit_code:
         raise VolumeFailed(
             FailureCode.TRANSFER, ToolResult(script.result.exit_code, stderr=tail).message

@@ -146,14 +146,14 @@ class Freezer:
         except OSError as error:
             if guard is not None and guard.returncode is None:
                 self._idle_guard = guard
-            detail = f"cannot start the guard of the freeze: {error.strerror}"
+            detail = f"cannot start the freeze guard: {error.strerror}"
             raise VolumeFailed(FailureCode.ENGINE, detail) from None
         stack.push_async_callback(self._end_guard, guard, containers)
         where = self._toolbox.engine.where
         host = "" if where.get("tls") else str(where.get("base_url") or "")
         order = msgspec.json.encode(freeze_guard.Order(host, containers, limit_ms))
         if await _exchange(guard, order + b"\n") != freeze_guard.READY:
-            raise VolumeFailed(FailureCode.ENGINE, "the guard of the freeze did not start")
+            raise VolumeFailed(FailureCode.ENGINE, "the freeze guard did not start")
         return guard
 
     async def _end_guard(self, guard: Process, containers: Collection[str]) -> None:
@@ -238,4 +238,4 @@ def _check(answer: bytes, expected: bytes, too_long: VolumeFailed) -> None:
     if answer == freeze_guard.NOT_FROZEN:
         raise VolumeFailed(FailureCode.UNSTEADY)
     if answer != expected:
-        raise VolumeFailed(FailureCode.ENGINE, "the guard of the freeze failed")
+        raise VolumeFailed(FailureCode.ENGINE, "the freeze guard failed")

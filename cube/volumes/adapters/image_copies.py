@@ -120,9 +120,11 @@ class ImageCopier(HttpPeers):
                 if response.status == HTTPStatus.NOT_MODIFIED:
                     return
                 if response.status == HTTPStatus.NO_CONTENT:
-                    raise DriverFailed(IMAGE_DIFFERS, f"{image} is another image", transient=True)
+                    raise DriverFailed(
+                        IMAGE_DIFFERS, f"{image} refers to a different image", transient=True
+                    )
                 if is_foreign or response.status != HTTPStatus.OK:
-                    raise _failed(f"{address} answered {response.status}")
+                    raise _failed(f"{address} returned HTTP status {response.status}")
                 await _load(engine, response.content.iter_any())
         except (aiohttp.ClientError, *STREAM_ERRORS) as error:
             raise _failed(describe(error)) from None

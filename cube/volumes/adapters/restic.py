@@ -148,7 +148,7 @@ class Restic:
                 raise
             return id_
         if not (id_ := await self.identify()):
-            raise VolumeFailed(FailureCode.REPOSITORY, "it did not keep what was written to it")
+            raise VolumeFailed(FailureCode.REPOSITORY, "it was not found after being initialized")
         if self._on_created is not None:
             await self._on_created(id_)
         return id_
@@ -370,7 +370,7 @@ class Restic:
             except TimeoutError:
                 if retries := [line for line in lines if output.RETRY in line]:
                     raise _ResticFailed(retries[-1], secrets) from None
-                detail = f"no answer within {timeout_s:g}s"
+                detail = f"no response within {timeout_s:g}s"
                 raise VolumeFailed(FailureCode.UNREACHABLE, detail) from None
         if result.exit_code:
             raise _ResticFailed("\n".join(lines) or result.message, secrets)

@@ -101,10 +101,10 @@ class ResticArchive:
             async with asyncio.timeout(STATE_TIMEOUT_S):
                 await _back_up(restic, Part.STATE, self._staging, state, at_ms)
         except TimeoutError:
-            detail = f"no answer within {STATE_TIMEOUT_S:g}s"
+            detail = f"no response within {STATE_TIMEOUT_S:g}s"
             raise VolumeFailed(FailureCode.UNREACHABLE, detail) from None
         except OSError as error:
-            raise Unavailable(f"cannot write in {self._staging}: {error.strerror}") from None
+            raise Unavailable(f"cannot write to {self._staging}: {error.strerror}") from None
         finally:
             await asyncio.to_thread(shutil.rmtree, self._staging, ignore_errors=True)
 

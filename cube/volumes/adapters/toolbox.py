@@ -196,7 +196,7 @@ class PreparedTool:
         except TimeoutError:
             if not limit.expired():
                 raise
-            detail = f"a tool did not finish within {timeout_s:g}s"
+            detail = f"a helper container did not finish within {timeout_s:g}s"
             raise VolumeFailed(FailureCode.ENGINE, detail) from None
         finally:
             writing.cancel()
@@ -571,5 +571,5 @@ async def _attach_socket(
         if not data or len(head := head + data) > HEAD_BYTES_MAX:
             raise ValueError("invalid response to an attach request")
     if not head.startswith(b"HTTP/1.1 %d" % SWITCHING_PROTOCOLS):
-        raise ValueError(f"cannot attach to a tool: {head.splitlines()[0]!r}")
+        raise ValueError(f"cannot attach to a helper container: {head.splitlines()[0]!r}")
     return streams

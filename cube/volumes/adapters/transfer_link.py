@@ -36,7 +36,7 @@ BUFFER_BYTES = 256 << 10  # reading pauses while this much waits to be written
 FRAME_BYTES_MAX = 2 << 20
 STDERR_BYTES_MAX = 16 << 10
 UNREAD_MAX = 4  # maximum number of unread messages; a correct peer causes at most one
-CLOSED = "the other node closed it"
+CLOSED = "the other node closed the connection"
 
 _HEADER = struct.Struct(">BL")  # a frame's kind and size
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -206,7 +206,7 @@ class _Pump:
             failure = error.failure
         except (OSError, ValueError, msgspec.DecodeError) as error:
             cause = CLOSED if is_cut_off(error) else getattr(error, "strerror", None) or error
-            failure = VolumeFailure(FailureCode.TRANSFER, f"the connection broke: {cause}")
+            failure = VolumeFailure(FailureCode.TRANSFER, f"connection lost: {cause}")
         finally:
             for owned in filter(None, (self._peer, self._woken, self._relay.tool, *self.tools)):
                 owned.close()

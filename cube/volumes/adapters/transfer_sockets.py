@@ -44,7 +44,7 @@ async def connect(address: str, node_id: NodeId, tls: TransferTls | None) -> soc
         raise VolumeFailed(FailureCode.TRANSFER, detail) from error
     if found != node_id:
         secured.close()
-        raise VolumeFailed(FailureCode.TRANSFER, f"another node answers at {address}")
+        raise VolumeFailed(FailureCode.TRANSFER, f"a different node responded at {address}")
     return secured
 
 

@@ -80,7 +80,7 @@ class TransferSource:
                 await until(self.states, is_known)
                 if purpose := _served(self.states.state, id_, self.node_id, target):
                     return purpose
-        detail = "the source knows of no such move or standby for this node"
+        detail = "the source node has no matching move or standby for this node"
         raise VolumeFailed(FailureCode.TRANSFER, detail)
 
     async def _fail_when_ended(self, purpose: StartVolumeOperation | Standby) -> None:

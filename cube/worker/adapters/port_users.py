@@ -23,7 +23,7 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
     """Describe the program that uses the port, or return an empty string if none is found.
 
     Examples are `nginx (pid 812)` and `task shop.web.0 (pid 90)`. If this process lacks permission
-    to see the details, the result is like `a program of www-data`.
+    to see the details, the result is like `a program run by www-data`.
     """
     owners = {inode: uid for inode, uid, _ in _sockets(host, port, protocol)}
     if not owners:
@@ -35,8 +35,8 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
         return f"{_name_of(pid)}{PID_PREFIX}{pid})"
     uid = next(iter(owners.values()))
     with contextlib.suppress(KeyError):
-        return f"a program of {pwd.getpwuid(uid).pw_name}"
-    return f"a program of user {uid}"
+        return f"a program run by {pwd.getpwuid(uid).pw_name}"
+    return f"a program run by user {uid}"
 
 
 def is_used_outside(

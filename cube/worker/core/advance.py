@@ -245,17 +245,24 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
     task = local.task
     assert task is not None, "only wanted tasks are launched"
     if not local.has_template:
-        finish(local, TaskState.FAILED, "template_missing", "its job's version is forgotten")
+        finish(
+            local,
+            TaskState.FAILED,
+            "template_missing",
+            "its version of the job is no longer stored",
+        )
         return True
     if local.phase is Phase.STARTING and not step.lease.may_start(local, step.now_ms):
         if local.view.reason != NO_LEASE:
-            local.set_status(reason=NO_LEASE, message="waits until a leader acknowledges this node")
+            local.set_status(
+                reason=NO_LEASE, message="waiting for a leader to acknowledge this node"
+            )
         return False
     if local.phase is Phase.STARTING and local.group.partner and not local.partner:
         if local.view.reason != NO_PARTNER:
             waits_for = f"{task.job}.{local.group.partner}.{task.slot}"
             local.set_status(
-                reason=NO_PARTNER, message=f"waits until {waits_for} runs, whose network it has"
+                reason=NO_PARTNER, message=f"waiting for {waits_for}, whose network it shares"
             )
         return False
     if local.phase is Phase.PREPARING:

@@ -195,7 +195,7 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
         local.enter(Phase.STOPPING, due_ms)
         local.tries = tries
     if local.view.state not in ENDED:
-        local.set_status(reason=failure.code, message=f"not ended yet: {failure.message}")
+        local.set_status(reason=failure.code, message=f"not stopped yet: {failure.message}")
 
 
 def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -> None:

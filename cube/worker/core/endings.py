@@ -38,7 +38,7 @@ from cube.worker.core.time_limits import exceeded
 
 # The meaning of these exit codes in shells and in the container's init process. Other programs may
 # use them differently.
-_SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
+_SHELL_CODES = {126: "command not executable?", 127: "command not found?"}
 _FAILING_CHECKS = (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
 # highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
@@ -281,7 +281,7 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
         what = (
             "killed"
             if is_main_process
-            else f"{EXITED_WITH} {code}; a process of it had been killed"
+            else f"{EXITED_WITH} {code}; one of its processes was killed"
         )
         return Cause("oom_killed", f"{what}: {where}", code, oom_killed=True)
     if code is None:
@@ -308,12 +308,12 @@ def end_message(local: LocalTask, observation: Observation) -> str:
     if local.end is not TaskState.COMPLETED or observation.oom_killed or observation.message:
         return cause_of(observation, local.group.memory_max_bytes).message
     if code == SIGNAL_EXIT_BASE + signal.SIGKILL:
-        message = f"killed: not stopped within {format_duration(local.group.stop_timeout_ms)}"
+        message = f"killed: did not stop within {format_duration(local.group.stop_timeout_ms)}"
     else:
         message = STOPPED if not code or _is_signal(code) else f"{STOPPED}, exit code {code}"
     if local.open_requests:
         message += (
-            f"; its stop signal came with {plural(local.open_requests, 'request')} unfinished"
+            f"; {plural(local.open_requests, 'request')} still in progress at the stop signal"
         )
     return message
 

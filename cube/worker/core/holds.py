@@ -18,7 +18,7 @@ from cube.worker.core.step import StepContext
 
 HOLD = Cause(VOLUME_HELD, "stopped while its volumes are copied")
 CUT_OFF_HOLD = "cut off"  # the id of the only hold that is not in the cluster state
-_CUT_OFF = Cause(VOLUME_HELD, "stopped while its node reaches neither its standby nor a leader")
+_CUT_OFF = Cause(VOLUME_HELD, "stopped while its node cannot reach the standby or a leader")
 
 
 def hold_cause(local: LocalTask, step: StepContext) -> Cause:

@@ -265,7 +265,7 @@ class Worker:
         if task.released or local.end is not None:
             return
         if has_ended or not local.is_wanted:
-            message += "; if anything of the task still runs, stop it manually"
+            message += "; if the task is still running, stop it manually"
             end = task.state if has_ended else TaskState.COMPLETED
             finish(local, end, "no_driver", message)
         elif task.state is TaskState.SCHEDULED:

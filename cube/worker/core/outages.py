@@ -63,13 +63,13 @@ def _while_wanted(local: LocalTask, task: Task, step: StepContext) -> TaskReport
         local.promised = max(local.promised, task.attempt)
         if before and before.reason == TaskReason.ENGINE_GONE and before.attempt == task.attempt:
             return before
-        message = f"its node has given it up, because {local.driver} is not responding"
+        message = f"abandoned by its node because {local.driver} is not responding"
         lost = _lost(local, task, TaskReason.ENGINE_GONE, message)
         since_ms = step.now_ms if local.dead_since_ms is None else local.dead_since_ms
         return msgspec.structs.replace(lost, stopped_for_ms=step.now_ms - since_ms)
     is_running = view.state is TaskState.RUNNING
     if is_running and local.dead_since_ms is not None:
-        message = f"it has stopped, and {local.driver} is not responding"
+        message = f"the task has stopped and {local.driver} is not responding"
         return msgspec.structs.replace(
             view, state=TaskState.STOPPING, reason=TaskReason.INTERRUPTED, message=message
         )
@@ -89,7 +89,7 @@ def _while_ending(local: LocalTask, task: Task, step: StepContext) -> TaskReport
         view,
         state=local.end or TaskState.COMPLETED,
         reason=task.desired_reason or view.reason,
-        message=f"{STOPPED}; it is removed once {local.driver} responds again",
+        message=f"{STOPPED}; it will be removed once {local.driver} responds again",
         exit_code=None,
         released=True,
     )
@@ -106,7 +106,7 @@ def _if_stuck(local: LocalTask, task: Task, step: StepContext) -> TaskReport | N
         cause = local.blocked_by
     else:
         return None
-    return _lost(local, task, TaskReason.GIVEN_UP, f"its node has given it up: {cause}")
+    return _lost(local, task, TaskReason.GIVEN_UP, f"abandoned by its node: {cause}")
 
 
 def _lost(local: LocalTask, task: Task, reason: TaskReason, message: str) -> TaskReport:

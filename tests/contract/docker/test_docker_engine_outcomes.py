@@ -82,9 +82,12 @@ class TestWithoutLiveRestore:
         await until(was_reported, rig.patience_s)
         observation = await rig.driver.inspect(runs.task_id, 1)
         assert (observation.state, observation.exit_code) == (RunState.EXITED, 128 + signal.SIGTERM)
-        assert cause_of(observation).message == "interrupted: its engine was stopped"
+        assert cause_of(observation).message == "interrupted: the Docker Engine was stopped"
         observation = await rig.driver.inspect(graceful.task_id, 1)
-        assert (observation.exit_code, observation.interrupted) == (0, "its engine was stopped")
+        assert (observation.exit_code, observation.interrupted) == (
+            0,
+            "the Docker Engine was stopped",
+        )
         for launch, code in ((failed_task, 7), (done, 0)):
             observation = await rig.driver.inspect(launch.task_id, 1)
             assert (observation.exit_code, observation.interrupted) == (code, "")
@@ -129,7 +132,7 @@ class TestWithoutLiveRestore:
             for observation in (while_down[launch.task_id], found[launch.task_id]):
                 assert (observation.exit_code, observation.interrupted) == (
                     0,
-                    "its engine was stopped",
+                    "the Docker Engine was stopped",
                 )
             assert await rig.driver.inspect(launch.task_id, 1) == found[launch.task_id]
 

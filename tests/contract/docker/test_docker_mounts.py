@@ -81,7 +81,7 @@ async def test_secret_cannot_turn_network_volume_into_bind_mount(rig: DockerRig)
 @pytest.mark.parametrize("option", ["addr=192.0.2.2", " ip=192.0.2.2", "prefixpath=192"])
 async def test_secret_cannot_select_the_data_of_a_volume(rig: DockerRig, option: str) -> None:
     mount = MountSpec(MountType.FILESYSTEM, "/data", ":/a", fs_type="nfs", options_secret="login")
-    with pytest.raises(DriverFailed, match="move that to options") as caught:
+    with pytest.raises(DriverFailed, match="put it in the mount's options") as caught:
         await run(rig, launch_of(rig, "true", mount, secret=f"password=a,{option}"))
     assert "192" not in str(caught.value)
 

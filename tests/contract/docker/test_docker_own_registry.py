@@ -211,7 +211,7 @@ async def test_failed_pull_from_built_in_registry_reports_the_cause(
     gone = await prepare_error(rig, rig.asking(digest))
     assert (gone.code, gone.transient) == ("image_unavailable", True)
     assert "cannot pull shop/web:1 from this cluster" in gone.message
-    assert "no node that responds has all of it" in gone.message
+    assert "no reachable node has the complete image" in gone.message
     [rig.port] = free_ports(1)
     await rig.restart()
     silent = await prepare_error(rig, rig.asking(digest))

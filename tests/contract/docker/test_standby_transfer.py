@@ -288,13 +288,13 @@ async def test_source_serves_only_the_standby_that_the_log_names(real: RealPair)
     move = real.move
     claims = (real.standby, msgspec.structs.replace(real.standby, target=OTHER))
     for claim in claims:
-        with pytest.raises(VolumeFailed, match="knows of no such"):
+        with pytest.raises(VolumeFailed, match="no matching move or standby"):
             await move.node(OTHER).receive_standby(claim).prepare(A)
     await real.transfer.prepare(A)
     with pytest.raises(VolumeFailed, match="invalid request"):
         await real.transfer.fill("other-a")
     assert move.machine.do(move.request) == Done()
-    with pytest.raises(VolumeFailed, match="knows of no such"):
+    with pytest.raises(VolumeFailed, match="no matching move or standby"):
         await real.round(A)
 
 

@@ -210,15 +210,15 @@ async def test_final_pass_sends_only_changed_blocks_when_cluster_is_insecure(
 
 async def test_source_serves_only_the_target_of_an_active_move(move: Move) -> None:
     for node, request, message in (
-        (move.node(OTHER), move.request, "no such move"),  # claims to be the target
-        (move.node(OTHER), move.claiming(OTHER), "no such move"),
+        (move.node(OTHER), move.request, "no matching move"),  # claims to be the target
+        (move.node(OTHER), move.claiming(OTHER), "no matching move"),
         (move.node(TARGET, Authority()), move.request, "connect"),
     ):
         with pytest.raises(VolumeFailed, match=message):
             await node.receive(request).measure()
     failure = VolumeFailure(FailureCode.CANCELLED)
     move.machine.do(AdvanceVolumeOperation(move.request.id, OperationStep.FAILED, failure))
-    with pytest.raises(VolumeFailed, match="no such move"):
+    with pytest.raises(VolumeFailed, match="no matching move"):
         await move.transfer.measure()
     assert move.rig.containers() == []
 

@@ -108,7 +108,9 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=19 * GIB)
     first.upkeep.measure()
     assert reports == ["its disk is more than 80% full ([images] disk_percent)"]
-    with pytest.raises(Unavailable, match="takes no more images: its disk is more than 80% full"):
+    with pytest.raises(
+        Unavailable, match="cannot accept more images: its disk is more than 80% full"
+    ):
         await first.blobs.begin()
     three.fill(first)
     await first.upkeep.run_once()

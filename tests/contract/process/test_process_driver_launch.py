@@ -218,7 +218,7 @@ async def test_exec_of_missing_command_exits_with_code_127(rig: ProcessRig) -> N
     await rig.driver.start(launch)
     result = await rig.driver.execute(launch.task_id, 1, ("no-such-command-here",), NEVER_MS)
     assert result.exit_code == 127
-    assert b"no no-such-command-here in PATH" in result.output
+    assert b"no-such-command-here not found in PATH" in result.output
 
 
 # -- rejected launches and protected data ----------------------------------------------------------

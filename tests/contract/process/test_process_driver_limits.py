@@ -232,7 +232,7 @@ async def test_ulimit_above_agent_hard_limit_is_applied_or_fails_with_reason(
         await rig.driver.start(launch)
     assert (failed.value.code, failed.value.transient) == ("limits_not_set", False)
     assert f"ulimits.sigpending to {hard + 1} (hard: {hard + 2})" in failed.value.message
-    assert f"own hard limit is {hard}" in failed.value.message
+    assert f"agent's hard limit of {hard}" in failed.value.message
 
 
 def is_permitted(script: str) -> bool:
@@ -312,7 +312,7 @@ async def test_task_over_disk_limit_is_killed_and_restarted_with_empty_directory
             "disk_exceeded",
             False,
         )
-        assert "holds 1.9 MiB (2" in observation.message
+        assert "uses 1.9 MiB (2" in observation.message
         assert observation.message.endswith("; resources.disk is 1 MiB")
         assert await rig.driver.inspect(task_id, 1) == observation
         await rig.restart()  # A restarted agent reports the same result.

@@ -363,15 +363,15 @@ async def test_fetching_entries_fails_if_position_is_invalid_or_followers_are_to
     leader = await cluster.found(1)
     await leader.propose(b"x", PROPOSE_MS)
     last = leader.position()
-    with pytest.raises(Unavailable, match="not yet"):
+    with pytest.raises(Unavailable, match="has not reached"):
         await leader.feed(LogPosition(last.index + 1, last.term), 0)
-    with pytest.raises(Unavailable, match="of another term here"):
+    with pytest.raises(Unavailable, match="a different term here"):
         await leader.feed(LogPosition(last.index, last.term + 1), 0)
     office = str(decode_answer(await leader.feed(last, 0)).office)
     quiet = LogPosition(last.index, last.term, office)
     waiting = [asyncio.create_task(leader.feed(quiet, 5_000)) for _ in range(FOLLOWERS_MAX)]
     await asyncio.sleep(0)
-    with pytest.raises(Unavailable, match="follow this one"):
+    with pytest.raises(Unavailable, match=r"already has .* followers"):
         await leader.feed(last, 0)
     await cluster.stop(0)
     for result in await asyncio.gather(*waiting, return_exceptions=True):

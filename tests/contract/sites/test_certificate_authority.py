@@ -309,7 +309,7 @@ async def test_domain_check_passes_only_if_domain_serves_expected_acme_challenge
         checker = HttpNameChecker(site.port)
         assert (await checker.check("localhost", "token", "answer")).leads_here
         other = await checker.check("localhost", "token", "another")
-        assert other.message.endswith("does not lead to a node of this cluster")
+        assert other.message.endswith("does not point to a node of this cluster")
         unknown = await checker.check("no-such-name.invalid", "token", "answer")
         assert unknown.message == (
             "no-such-name.invalid has no address; point its DNS record to a node"

@@ -301,7 +301,7 @@ async def test_agent_refuses_to_connect_if_proxy_admin_socket_was_replaced_by_li
             os.mkfifo(planted)
         else:
             (os.symlink if kind == "symlink" else os.link)(tmp_path / "docker.sock", planted)
-        with pytest.raises(Unavailable, match="not a socket"):
+        with pytest.raises(Unavailable, match="not the proxy's socket"):
             await proxy.load(b"{}")
 
 

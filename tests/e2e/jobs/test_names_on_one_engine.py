@@ -163,6 +163,6 @@ def test_env_variable_receives_address_of_another_job_and_task_waits_until_that_
     wait_for("web is led to db", reaches_db)
 
     def explains_missing_port() -> bool:
-        return "shop.db has no port of the host" in cluster.cube("why", "asks").stdout
+        return "shop.db has no host port" in cluster.cube("why", "asks").stdout
 
     wait_for("tool is told why it has no address", explains_missing_port)

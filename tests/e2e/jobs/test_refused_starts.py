@@ -44,7 +44,7 @@ def test_task_fails_on_docker_error_but_waits_when_its_port_is_busy(
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         cluster.cube("run", "--detach", "-", stdin=(WAITING % port).encode())
-        named = f"tcp port {port} of 127.0.0.1 is in use by"
+        named = f"tcp port {port} on 127.0.0.1 is in use by"
         explanation = wait_for("the port's owner is named", lambda: _line(cluster, "web", named))
         assert f"(pid {os.getpid()})" in explanation
     wait_for("it runs", lambda: any(task["state"] == "running" for task in cluster.tasks("web")))

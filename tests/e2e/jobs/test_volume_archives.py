@@ -125,7 +125,7 @@ def test_rejected_archive_gives_its_reason_and_leaves_no_copy(hosts: Hosts) -> N
     """The target rejects the first member, while the client still has much to send."""
     before, bad = copies(hosts), archive("../out", 32 << 20)
     done = hosts.cube("volume", "import", "ledger_wal", "-", "--yes", stdin=bad, code=1)
-    assert "a path leads out of the volume" in done.stderr
+    assert "a path points outside the volume" in done.stderr
     assert copies(hosts) == before
 
 

@@ -595,7 +595,7 @@ def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop
             shop.run("three")
             cluster.wait_for(
                 "it is told",
-                lambda: "on n2 another program has port 80" in cluster.cube("why", "shop"),
+                lambda: "on n2, another program is using port 80" in cluster.cube("why", "shop"),
             )
         finally:
             other.kill()

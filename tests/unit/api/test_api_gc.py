@@ -39,7 +39,7 @@ KEPT = OutputVerdict(
     task_id=TaskId("t-2"),
     name="shop.web.0",
     ended_at_ms=1_700_000_000_000,
-    keep="the cluster still keeps the task's record",
+    keep="the task is still in the cluster's history",
 )
 WASTE = Waste(
     images=(OLD, FOREIGN_IMAGE, NAMELESS),

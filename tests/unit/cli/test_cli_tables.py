@@ -70,8 +70,8 @@ def test_piped_table_keeps_empty_columns(capsys: pytest.CaptureFixture[str]) -> 
     [
         ("completed", "stop", "scale_down", "killed by signal 15", "stopped (scale down)"),
         ("completed", "stop", "", "stopped", "stopped"),
-        ("completed", "stop", "drain", "killed: not stopped within 10s",
-         "killed: not stopped within 10s"),
+        ("completed", "stop", "drain", "killed: did not stop within 10s",
+         "killed: did not stop within 10s"),
         ("failed", "run", "exited", "killed by signal 15", "killed by signal 15"),
         ("pending", "run", "no_room", "", "no room"),
         ("running", "run", "", "", ""),

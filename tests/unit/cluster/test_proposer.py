@@ -206,7 +206,7 @@ def test_number_of_pending_proposals_is_limited(monkeypatch: pytest.MonkeyPatch)
         proposer, _ = make(silence)
         waiting = [asyncio.create_task(proposer.propose(c.Noop())) for _ in range(3)]
         await asyncio.sleep(0.01)
-        with pytest.raises(Unavailable, match="3 waiting writes"):
+        with pytest.raises(Unavailable, match="3 pending writes"):
             await proposer.propose(c.Noop())
         waiting[0].cancel()
         await asyncio.gather(waiting[0], return_exceptions=True)

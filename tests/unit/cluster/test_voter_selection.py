@@ -210,7 +210,7 @@ def test_leader_that_should_step_down_replaces_a_dead_voter_before_transferring_
         ("C", "C is not responding"),
         ("D", "D is not a voter, so it cannot become leader"),
         ("Z", "Z is not a voter, so it cannot become leader"),
-        ("E", "E has not caught up: it lacks 101 entries of the log"),
+        ("E", "E has not caught up: it is 101 log entries behind"),
     ],
 )
 def test_requested_leadership_transfer_requires_a_voter_that_is_alive_and_up_to_date(

@@ -80,12 +80,12 @@ def test_equivalent_image_references_have_one_canonical_form(text: str, full: st
     ("seen", "wanted", "why"),
     [
         (image(), NONE_WANTED, ""),
-        (image("i1"), {APP}, "used by a task of this node"),
-        (image("i1"), {f"registry.test/app@{DIGEST}"}, "used by a task of this node"),
-        (image("i1", f"127.0.0.1:7705/app@{DIGEST}"), {DIGEST}, "used by a task of this node"),
+        (image("i1"), {APP}, "used by a current or past task"),
+        (image("i1"), {f"registry.test/app@{DIGEST}"}, "used by a current or past task"),
+        (image("i1", f"127.0.0.1:7705/app@{DIGEST}"), {DIGEST}, "used by a current or past task"),
         (image(users=("web-1", "web-2")), NONE_WANTED, "used by container web-1"),
         (image("i1", APP, "mine:1"), NONE_WANTED, "tagged mine:1"),
-        (image("i1", APP, f"other/app@{DIGEST}"), NONE_WANTED, "not done by Cube"),
+        (image("i1", APP, f"other/app@{DIGEST}"), NONE_WANTED, "outside Cube"),
         (image(is_base=True), NONE_WANTED, "another image is based on it"),
         (image("i2"), NONE_WANTED, "not pulled by Cube on this node"),
         # the tag has moved to another image
@@ -125,7 +125,7 @@ def test_image_idle_time_is_measured_from_its_last_use() -> None:
     start_ms = NOW_MS
     evaluate(image_memory, image(users=("web-1",)), now_ms=start_ms)
     [verdict] = evaluate(image_memory, image(), now_ms=start_ms + DAY_MS - 1)
-    assert verdict.keep == "last used 23h59m ago, less than 1d"
+    assert verdict.keep == "last used 23h59m ago (kept for 1d)"
     evaluate(image_memory, image(), wanted=frozenset({APP}), now_ms=start_ms + DAY_MS)
     [verdict] = evaluate(image_memory, image(), now_ms=start_ms + 2 * DAY_MS - 1)
     assert "last used" in verdict.keep

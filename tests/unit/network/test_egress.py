@@ -9,7 +9,7 @@ from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 # The Linux network adapter reports this status for a host without wireguard-tools. Tasks on such a
 # host still get addresses.
 NO_WIREGUARD = Mesh(
-    MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools"
+    MeshKind.KERNEL, mtu=1420, reason="no connectivity to other hosts: install wireguard-tools"
 )
 
 
@@ -18,8 +18,8 @@ def test_hosts_without_wireguard_are_reported_only_in_multi_host_clusters() -> N
     assert without_egress(alone.state) == []
     pair = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}", mesh=NO_WIREGUARD) for n in (1, 2)]
     assert without_egress(MeshCluster(*pair).state) == [
-        "containers on n1, n2 have no way to other hosts: install wireguard-tools, then restart the "
-        "agent there"
+        "containers on n1, n2 have no connectivity to other hosts: install wireguard-tools, then "
+        "restart the agent there"
     ]
     healthy = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}") for n in (1, 2)]
     assert without_egress(MeshCluster(*healthy).state) == []

@@ -192,7 +192,7 @@ def test_former_address_is_spread_over_all_replicas_once_its_task_is_replaced(
     task, cached = shop.start("n2")
     scaled = job("shop", {"web": container(), "app": container(count=2)})
     assert scaling_warnings(shop.cluster.state, shop.spec) == []
-    assert "look app up only once" in scaling_warnings(shop.cluster.state, scaled)[0]
+    assert "resolve app only once" in scaling_warnings(shop.cluster.state, scaled)[0]
     shop.cluster.submit(scaled)
     assert scaling_warnings(shop.cluster.state, scaled) == []
     shop.end(task)

@@ -56,7 +56,7 @@ def test_containers_and_processes_on_the_mesh_get_the_service_address() -> None:
         for text in ("db.sql", "db.5432", "shop.db.sql"):
             assert resolve_service(machine, text, client) == expected
     assert resolve_service(machine, "shop.db.sql", group(), "other") == expected
-    assert "in no network with shop.db" in resolve_service(
+    assert "shares no network with shop.db" in resolve_service(
         machine, "shop.db.sql", container(), "other"
     )
     # the group declares no ports
@@ -67,7 +67,7 @@ def test_container_on_a_docker_network_gets_the_service_dns_name() -> None:
     machine = cluster_without_mesh("10.0.0.1")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec(target=80)}))))
     assert resolve_service(machine, "db.sql", container()) == "db.shop:5432"
-    assert "not on a network of its engine" in resolve_service(machine, "p.http", container())
+    assert "not on a Docker network" in resolve_service(machine, "p.http", container())
 
 
 def test_service_resolves_to_its_host_port_without_a_mesh_only_in_a_single_host_cluster() -> None:
@@ -75,9 +75,7 @@ def test_service_resolves_to_its_host_port_without_a_mesh_only_in_a_single_host_
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.1")
     machine.submit(job("shop", shop(fixed=fixed)))
     assert resolve_service(machine, "fixed.sql", group()) == "10.0.0.1:6000"
-    assert "has no port of the host: write host = NUMBER" in resolve_service(
-        machine, "db.sql", group()
-    )
+    assert "has no host port; set host = NUMBER" in resolve_service(machine, "db.sql", group())
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.2")
     machine.submit(job("shop", shop(fixed=fixed)))
     assert "(it is a test), and tasks of shop.fixed may be on other hosts" in resolve_service(
@@ -130,7 +128,7 @@ def test_job_submission_warns_when_no_node_can_provide_a_service_address() -> No
     spec = job("shop", shop(web=client_group))
     [warning] = warnings(cluster_without_mesh("10.0.0.1").state, spec)
     assert warning.startswith(
-        "groups.web.env.DB: no address of db.sql holds: n0 is not in the network"
+        "groups.web.env.DB: db.sql has no stable address: n0 is not in the network"
     )
     assert warnings(MeshCluster("a").state, spec) == []
     assert client_group.driver is not DriverName.DOCKER

@@ -106,7 +106,7 @@ def test_journal_recovers_if_the_disk_fills_up_during_a_format_upgrade(
 
 def test_journal_in_an_unsupported_format_is_rejected_with_a_clear_error(old: Path) -> None:
     old.write_bytes(OLD_SEGMENT.replace(b"CUBELOG2", b"CUBELOG1"))
-    with pytest.raises(BadPacket, match="does not begin like a segment of this version"):
+    with pytest.raises(BadPacket, match="not a log segment in the current"):
         FileJournal(old.parent, fsync=False)
 
 

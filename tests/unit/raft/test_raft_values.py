@@ -181,5 +181,5 @@ def test_compacting_membership_history_preserves_later_configurations(
     ],
 )
 def test_unworkable_raft_settings_are_rejected(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="need"):
+    with pytest.raises(ValueError, match="expected"):
         RaftSettings(**wrong)

@@ -375,7 +375,7 @@ async def test_address_of_another_machine_is_reported_and_taken_once_it_is_free(
     assert await cluster.watch(10) == [("", 0)]
     assert cluster.problems() == [
         f"no node can hold the floating address {ADDRESS}: on n1, n2, n3, another machine "
-        f"({STRANGER}) answers for it"
+        f"({STRANGER}) is already using it"
     ]
     cluster.lan.strangers.clear()
     await cluster.settle()

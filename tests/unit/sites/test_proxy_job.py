@@ -119,7 +119,7 @@ def test_why_command_names_the_job_that_holds_the_proxy_port() -> None:
     cluster.submit(job("mine", {"web": PORT_80}))
     cluster.submit(job("shop", {"web": SITE}))
     assert cluster.step() == "refused"
-    assert cluster.why() == ["shop.org: port 80 of every node is job mine's"]
+    assert cluster.why() == ["shop.org: port 80 is published on every node by job mine"]
     cluster.do(c.DeleteJob("mine"))
     assert cluster.step() == "SubmitJob"
 
@@ -138,12 +138,12 @@ def test_why_command_reports_proxies_that_are_not_running_and_hosts_where_the_po
     [task, _] = cluster.run(INGRESS_JOB, "proxy", "a", "b", state="scheduled")
     cluster.report(task.id, "preparing", message="there is no image caddy:2")
     [explanation] = explain_sites(cluster.state, "shop")
-    assert explanation.summary == "shop.org: no task of cube-ingress serves"
+    assert explanation.summary == "shop.org: no task of cube-ingress is serving requests"
     assert [reason.message for reason in explanation.reasons] == ["there is no image caddy:2"]
     cluster.report(task.id, "running", health="healthy")
     [explanation] = explain_sites(cluster.state, "shop")
     assert [reason.message for reason in explanation.reasons] == [
-        "on b another program has port 80"
+        "on b, another program is using port 80"
     ]
     assert cluster.why(INGRESS_JOB) == []
 
@@ -168,7 +168,7 @@ def test_user_is_warned_that_sites_are_not_served_by_loopback_nodes_without_a_me
     [
         (MeshKind.KERNEL, 80, ""),
         (MeshKind.KERNEL, 0, "exposes no TCP port"),
-        (MeshKind.ENGINE, 80, "needs a port number"),
+        (MeshKind.ENGINE, 80, "must specify its port number"),
     ],
 )
 def test_why_explains_a_site_that_cannot_use_the_port_of_its_image(

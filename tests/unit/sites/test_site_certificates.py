@@ -60,10 +60,10 @@ def test_unusable_user_certificate_is_rejected_with_a_reason() -> None:
     other_key = key_header + signed("shop.org").partition(key_header)[2]
     for data, reason in (
         (b"", "no certificate"),
-        (certificate, "no private key"),
-        (certificate + other_key, "does not belong"),
-        (certificate.replace(b"MII", b"MIJ", 1) + key_header + key, "damaged"),
-        (certificate + key_header + key.replace(b"MIG", b"MIH", 1), "its private key is damaged"),
+        (certificate, "no unencrypted private key"),
+        (certificate + other_key, "does not match"),
+        (certificate.replace(b"MII", b"MIJ", 1) + key_header + key, "certificates is malformed"),
+        (certificate + key_header + key.replace(b"MIG", b"MIH", 1), "private key is malformed"),
         (signed("a.org", "b.org"), "is for a.org, b.org, not for shop.org"),
         (signed("*.org"), "is for *.org, not for a.shop.org"),
     ):

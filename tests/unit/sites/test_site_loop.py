@@ -200,7 +200,7 @@ def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_star
     with without_proxy_ownership():
         world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
-    with pytest.raises(DriverFailed, match="no operator"):
+    with pytest.raises(DriverFailed, match="did not come from an operator"):
         world.loop.ready(launch(INGRESS_JOB, task.id))
 
 

@@ -141,15 +141,15 @@ def test_parsing_arbitrary_text_as_a_certificate_raises_a_bad_packet_error(text:
 
 
 def test_ca_certificate_is_not_accepted_as_a_node_certificate() -> None:
-    with pytest.raises(BadPacket, match="without a node's name"):
+    with pytest.raises(BadPacket, match="has no node name"):
         read_node_certificate(CA)
 
 
 def test_joining_node_rejects_certificate_for_another_key_or_from_another_ca() -> None:
-    with pytest.raises(BadPacket, match="another key"):
+    with pytest.raises(BadPacket, match="does not match the key"):
         verify_issued(issued(), CA, make_key())
     other_key = make_key()
-    with pytest.raises(BadPacket, match="has not issued"):
+    with pytest.raises(BadPacket, match="was not issued"):
         verify_issued(issued(), make_ca(CLUSTER, other_key, NOW_MS), NODE_KEY)
 
 

@@ -98,7 +98,7 @@ def test_gossip_key_in_use_is_listed_first() -> None:
     assert cluster_gossip_keys(trust, NODE_KEYS, open_envelope) == (TWO, ONE)
     assert cluster_gossip_keys(TrustState(), NODE_KEYS, open_envelope) == ()
     mismatched = TrustState(gossip_keys=(GossipKey(key_id(ONE), sealed(TWO).sealed),))
-    with pytest.raises(BadPacket, match="not what it says"):
+    with pytest.raises(BadPacket, match="does not match its id"):
         cluster_gossip_keys(mismatched, NODE_KEYS, open_envelope)
 
 

@@ -154,7 +154,7 @@ async def test_certificate_of_another_cluster_is_rejected_despite_the_same_ca(
     a = NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
     b = NodeTls(ca.node(tmp_path / "b", "b", cluster="cluster-2"), CLUSTER)
     async with server(a) as port:
-        assert (await ask(port, b.client))[0] == "no: a certificate of another cluster"
+        assert (await ask(port, b.client))[0] == "no: the certificate belongs to another cluster"
 
 
 async def test_api_accepts_users_without_a_certificate_and_identifies_nodes(tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ async def test_api_accepts_users_without_a_certificate_and_identifies_nodes(tmp_
     foreign_node.client.now.check_hostname = False
     foreign_node.client.now.verify_mode = ssl.CERT_NONE
     async with server(a, a.api_server) as port:
-        assert (await ask(port, ca_only_context(ca.pem)))[0] == "no: a peer without a certificate"
+        assert (await ask(port, ca_only_context(ca.pem)))[0] == "no: the peer sent no certificate"
         assert (await ask(port, b.client))[0] == "b"
         with pytest.raises(OSError):
             await ask(port, foreign_node.client)

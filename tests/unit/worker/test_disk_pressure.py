@@ -70,7 +70,7 @@ def test_driver_is_unhealthy_while_its_disk_has_bytes_but_few_inodes() -> None:
     reasons = []
     for inodes["/engine"] in steps:
         reasons.append(watch.mark_low_disk(info).reason)
-    short = "few inodes are free on /engine (df -i)"
+    short = "/engine is running out of inodes (df -i)"
     assert reasons == ["", short, short, "", ""]
 
 

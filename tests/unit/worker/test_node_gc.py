@@ -44,7 +44,7 @@ async def test_gc_preview_lists_every_item_with_its_reason_and_removes_nothing()
     assert [(one.names, one.keep) for one in found.images] == [
         (("r.test/old:1",), ""),
         (("r.test/theirs:1",), "not pulled by Cube on this node"),
-        (("r.test/young:1",), "last used 1s ago, less than 1d"),
+        (("r.test/young:1",), "last used 1s ago (kept for 1d)"),
     ]
     assert [(one.task_id, one.name, one.keep) for one in found.outputs] == [
         ("forgotten", "", ""),

@@ -47,12 +47,12 @@ def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTe
 @pytest.mark.parametrize(
     ("taken", "publishers", "expected"),
     [
-        ({53: "dnsmasq (pid 7)"}, {}, "udp port 53 of 10.0.0.1 is in use by dnsmasq (pid 7)"),
+        ({53: "dnsmasq (pid 7)"}, {}, "udp port 53 on 10.0.0.1 is in use by dnsmasq (pid 7)"),
         ({8080: "docker-proxy (pid 9)"}, {8080: "container old"},
-         "tcp port 8080 of 10.0.0.1 is in use by container old"),
+         "tcp port 8080 on 10.0.0.1 is in use by container old"),
         ({8080: "docker-proxy (pid 9)"}, None,
-         "tcp port 8080 of 10.0.0.1 is in use by docker-proxy (pid 9)"),
-        ({8080: ""}, {}, "tcp port 8080 of 10.0.0.1 is in use"),
+         "tcp port 8080 on 10.0.0.1 is in use by docker-proxy (pid 9)"),
+        ({8080: ""}, {}, "tcp port 8080 on 10.0.0.1 is in use"),
     ],
 )  # fmt: skip
 async def test_port_in_use_error_names_the_process_or_container(
@@ -72,7 +72,7 @@ async def test_port_in_use_error_names_container_known_only_to_the_engine() -> N
     await ports.check(LAUNCH, "docker")
     port_error = DriverFailed("port_taken", "port is already allocated", transient=False)
     explained = await ports.explained(port_error, LAUNCH)
-    assert explained.message == "udp port 53 of 10.0.0.1 is in use by container dns"
+    assert explained.message == "udp port 53 on 10.0.0.1 is in use by container dns"
     assert await ports_of({}, {}).explained(port_error, LAUNCH) is port_error
     other = DriverFailed("device_missing", "no /dev/x", transient=False)
     assert await ports.explained(other, LAUNCH) is other

@@ -86,7 +86,7 @@ def test_port_owner_lookup_falls_back_to_the_unix_user_if_the_process_is_not_fou
     stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_users, "SCANNED_FILES_MAX", 0)
-    assert user_of(HERE, stranger.tcp, Protocol.TCP).startswith("a program of ")
+    assert user_of(HERE, stranger.tcp, Protocol.TCP).startswith("a program run by ")
 
 
 def test_port_used_by_the_agent_itself_is_reported_as_such() -> None:

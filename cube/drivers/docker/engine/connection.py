@@ -133,7 +133,7 @@ class Connection:
             if entries := terminal_entries(chunks) if has_tty else frames.feed(b"".join(chunks)):
                 yield entries
         if frames.rest:
-            raise ValueError("cut off in a frame")
+            raise ValueError("stream ended in the middle of a frame")
 
     async def _chunks(self) -> AsyncIterator[list[bytes]]:
         """Yield the body's HTTP chunks in batches, bypassing h11 for speed."""
@@ -146,7 +146,7 @@ class Connection:
         while not parser.is_complete:
             data = await self._read()
             if not data:
-                raise ValueError("cut off between chunks")
+                raise ValueError("stream ended before the last chunk")
             yield parser.feed(data)
             if len(data) < BACKLOG_BYTES and not parser.is_complete:
                 await asyncio.sleep(BATCH_INTERVAL_S)
@@ -261,7 +261,7 @@ def engine_url(where: Mapping[str, Any]) -> str:
     if scheme in ("http", "https"):
         return url
     raise DriverFailed(
-        "not_supported", f"unsupported address of an engine: {scheme}://", transient=False
+        "not_supported", f"unsupported Docker Engine address: {scheme}://", transient=False
     )
 
 

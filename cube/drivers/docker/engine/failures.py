@@ -31,8 +31,8 @@ NO_RUNTIME = "containerd is not running"
 
 # (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
-    ("invalid reference format", "image_invalid", False, "write it as registry/name:tag"),
-    ("no such image", "image_missing", False, "docker pull it on the node, or change the pull policy"),
+    ("invalid reference format", "image_invalid", False, "use the form registry/name:tag"),
+    ("no such image", "image_missing", False, "run docker pull on the node, or change the pull policy"),
     ("manifest unknown", "image_missing", False, "check the image's name and tag"),
     ("manifest for .* not found", "image_missing", False, "check the image's name and tag"),
     ("pull access denied", "image_missing", False, "not found, or login required"),
@@ -44,7 +44,7 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("no matching manifest|no match for platform|not (match|provide) the (specified|detected) .*platform",
      IMAGE_PLATFORM, False, "the image is for another architecture"),
     ("toomanyrequests|too many requests", "pull_failed", True, "rate limited by the registry"),
-    ("mac to .*address already in use", "still_running", True, "an earlier container still has it"),
+    ("mac to .*address already in use", "still_running", True, "still in use by an earlier container"),
     ("port is already allocated|address already in use", "port_taken", False, ""),
     ("cannot assign requested address", "address_missing", False, "not an address of this host"),
     ("exec.*docker-init.*(not found|no such file)", "init_missing", False, "install tini"),
@@ -60,7 +60,7 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("could not select device driver", "device_missing", False, "no GPU runtime on this node"),
     ("network .* not found|no such network", "network_missing", False, ""),
     ("no space left on device|disk quota exceeded", "disk_full", True,
-     "free some space, or docker system prune"),
+     "free some space, or run docker system prune"),
     ("cannot join network of a non running container", "partner_gone", True, ""),
     ("is not running", "not_running", False, ""),
     ("is paused", "paused", True, "a backup may have frozen the task; try again in a few seconds"),
@@ -172,7 +172,7 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
     if known is not None and known[0] in ("disk_full", IMAGE_PLATFORM):
         return DriverFailed(known[0], f"{message} ({known[2]})", transient=known[1])
     if _IMAGE_INCOMPLETE.search(lowered):
-        message = f"cannot pull {image} from this cluster: no node that responds has all of it"
+        message = f"cannot pull {image} from this cluster: no reachable node has the complete image"
     return DriverFailed("image_unavailable", message, transient=True)
 
 

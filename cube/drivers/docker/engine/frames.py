@@ -23,7 +23,7 @@ class Frames:
         while (start := at + HEADER.size) <= len(data):
             kind, size = HEADER.unpack_from(data, at)
             if kind > max(STREAMS) or size > FRAME_BYTES_MAX:
-                raise ValueError(f"not a frame of the engine's: {data[at:start]!r}")
+                raise ValueError(f"invalid frame from the engine: {data[at:start]!r}")
             if start + size > len(data):
                 break
             at = start + size
@@ -66,7 +66,7 @@ class Chunks:
         while (end := data.find(b"\r\n", at, at + SIZE_CHARS_MAX)) >= 0:
             size = int(data[at:end], 16)
             if not 0 <= size <= FRAME_BYTES_MAX:
-                raise ValueError(f"not a chunk of the engine's: {data[at:end]!r}")
+                raise ValueError(f"invalid chunk from the engine: {data[at:end]!r}")
             self.is_complete = size == 0
             start = end + 2
             if self.is_complete or start + size + 2 > len(data):
@@ -75,6 +75,6 @@ class Chunks:
             at = start + size + 2
         else:
             if len(data) - at >= SIZE_CHARS_MAX:
-                raise ValueError("not a chunk of the engine's")
+                raise ValueError("invalid chunk from the engine")
         self._rest = data[at:]
         return chunks

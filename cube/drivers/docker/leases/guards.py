@@ -141,7 +141,9 @@ class Guards:
             watched = self._watched[launch.task_id] = _Watched(attempt)
             answer = await self._spawn(launch.task_id, watched)
         if not answer:
-            raise DriverFailed("no_guard", "cannot start the lease's guard", transient=True)
+            raise DriverFailed(
+                "no_guard", "cannot start the process that enforces the lease", transient=True
+            )
         slept_ms = lease.suspended_ms() - self._suspensions.before_ms(from_ms)
         if answer == guard.TOO_LATE or launch.is_outdated(lease.monotonic_ms() + slept_ms):
             raise lease_expired()

@@ -82,7 +82,7 @@ class Bundles:
                 raise ValueError("the cluster does not have them")
             layers = parse_manifest(await self._whole(image.manifest), image.media_type).blobs[1:]
             if not layers or layers[0].blob not in image.blobs:
-                raise ValueError("they have no listing")
+                raise ValueError("the file list is missing")
             data = await self._whole(layers[0].blob)
             return await asyncio.to_thread(bundles.parse_listing, data, image.blobs)
         except ValueError as error:
@@ -91,7 +91,7 @@ class Bundles:
 
     async def _whole(self, blob: Blob) -> bytes:
         if blob.size_bytes > bundles.LISTING_BYTES_MAX:
-            raise ValueError("their listing is too large")
+            raise ValueError("the file list is too large")
         return b"".join([piece async for piece in self._read(blob)])
 
     async def _read(self, blob: Blob) -> AsyncIterator[bytes]:
@@ -100,7 +100,7 @@ class Bundles:
             async for piece in self._registry.read(blob.digest):
                 yield piece
         except (KeyError, Unavailable, OSError) as error:
-            why = "no node that responds has them" if isinstance(error, KeyError) else error
+            why = "no reachable node has them" if isinstance(error, KeyError) else error
             message = f"cannot get the project's files: {why}"
             raise DriverFailed("files_unavailable", message, transient=True) from None
 
@@ -185,7 +185,7 @@ class Bundles:
                 if piece is None:
                     return
                 yield piece
-            message = "cannot get the project's files: the transfer has stopped"
+            message = "cannot get the project's files: the transfer was interrupted"
             raise DriverFailed("files_unavailable", message, transient=True)
 
         def open_bundle(source: str) -> OpenBundle:
@@ -331,7 +331,9 @@ def _mount_points(
                 kinds[name] = EntryKind.FILE if is_file and name == inner else EntryKind.DIRECTORY
                 points.append(Entry(name, kinds[name], 0o755))
             elif kinds[name] is EntryKind.LINK and launch.app:  # it could lead to /dev
-                message = f"the mount at {path} is behind the link {top}{name}; mount it elsewhere"
+                message = (
+                    f"the mount at {path} goes through symlink {top}{name}; mount it elsewhere"
+                )
                 raise DriverFailed("not_allowed", message, transient=False)
             elif kinds[name] is not EntryKind.DIRECTORY:
                 break

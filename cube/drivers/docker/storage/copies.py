@@ -129,7 +129,7 @@ def _stored_file(volume: MountSpec, file: LaunchFile, owner: Owner) -> _Wanted:
 def _bundled(volume: MountSpec, bundle: OpenBundle, owner: Owner) -> Iterator[_Wanted]:
     # A link in a single-file volume would expose the host. See FILE_VOLUME_SUFFIX.
     if bundle.listing.is_file != is_file_volume(volume):
-        message = f"only one of volume {volume.source} and its files is a single file"
+        message = f"cannot fill volume {volume.source}: file and directory types do not match"
         raise DriverFailed("not_allowed", message, transient=False)
     named = entries_in(volume, volume.target, bundle.listing)
     for entry, original in zip(named, bundle.listing.entries, strict=True):
@@ -379,7 +379,7 @@ class _Volume:
         if (
             not is_ours or entry is None or not entry.header.isreg()
         ):  # reject symlinks, because the engine would follow them
-            message = f"volume {self.mount.source} does not hold a single file; remove it"
+            message = f"volume {self.mount.source} is not a single-file volume; remove it"
             raise DriverFailed("not_allowed", message, transient=False)
         path = f"{volume['Mountpoint']}/{SINGLE_FILE}"
         aside = directory_in_task(self.mount)

@@ -94,7 +94,7 @@ def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequenc
         if path.startswith(f"{top}/"):
             raise _rejected(f"the volume at {path} is inside the volume at {top}; use only one")
     if (found := _resolve(client, scratch, path)) != path:
-        raise _rejected(f"the volume's path {path} is a link to {found}; mount the volume there")
+        raise _rejected(f"volume path {path} is a symbolic link to {found}; mount the volume there")
 
 
 def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequence[str]) -> None:
@@ -115,7 +115,7 @@ def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequen
 def _resolve(client: Client, scratch: str, path: str) -> str:
     found = resolved(path, partial(stat_path, client, scratch), behind=True)
     if found is None:
-        raise _rejected("the path of a volume has too many components")
+        raise _rejected("a volume path has too many components")
     return found
 
 

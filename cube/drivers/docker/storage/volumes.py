@@ -50,7 +50,7 @@ def check_copies(client: Client, launch: Launch) -> None:
             raise DriverFailed(
                 VOLUME_MISSING,
                 f"the data of volume {name} should be in the Docker volume {copy.engine_name}, "
-                f"which {'is empty' if found else 'this node does not have'}; "
+                f"which {'is empty' if found else 'does not exist on this node'}; "
                 f"`cube why {launch.job}` shows how to get it back",
                 transient=False,
             )

@@ -327,7 +327,7 @@ class LinuxNetwork:
         """
         for number in ip_output.nodes_owned_by(self._owner, names.interface, run(*ip_output.LINKS)):
             if number != names.number:
-                log.info("network_removed number=%d: of the node that was here before", number)
+                log.info("network_removed number=%d: left by a previous node", number)
                 self._remove(Names(names.interface, number))
 
     def _remove(self, names: Names) -> None:

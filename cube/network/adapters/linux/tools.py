@@ -53,9 +53,7 @@ def run(*argv: str, text: str = "") -> str:
     result = attempt(*argv, text=text)
     if result.returncode:
         error_text = " ".join((result.stderr or result.stdout).split())[:ERROR_LENGTH_MAX]
-        raise Unavailable(
-            f"{' '.join(argv[:4])}: {error_text or f'ended with {result.returncode}'}"
-        )
+        raise Unavailable(f"{' '.join(argv[:4])}: {error_text or f'exit code {result.returncode}'}")
     return result.stdout
 
 
@@ -88,5 +86,5 @@ def attempt(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
             out, err = process.communicate(text, TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
             process.kill()
-            raise TimedOut(f"{argv[0]} has not ended after {TIMEOUT_S} s") from error
+            raise TimedOut(f"{argv[0]} timed out after {TIMEOUT_S}s") from error
     return subprocess.CompletedProcess(argv, process.returncode, out, err)

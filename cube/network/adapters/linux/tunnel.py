@@ -33,14 +33,17 @@ def kind() -> tuple[MeshKind, str]:
     # use a unique name, since other agents on this host may run the same test
     probe = f"wg{os.getpid()}"
     if find("wg") is None:
-        return MeshKind.NONE, "no way to other hosts: install wireguard-tools"
+        return MeshKind.NONE, "no connectivity to other hosts: install wireguard-tools"
     result = attempt("ip", "link", "add", probe, "type", "wireguard")
     if result.returncode == 0:
         run("ip", "link", "del", probe)
         return MeshKind.KERNEL, ""
     if find("wireguard-go") is not None and Path("/dev/net/tun").exists():
-        return MeshKind.USERSPACE, "slow between hosts: the kernel has no WireGuard"
-    return MeshKind.NONE, "no way to other hosts: the kernel has no WireGuard; install wireguard-go"
+        return MeshKind.USERSPACE, "slow traffic between hosts: the kernel has no WireGuard"
+    return (
+        MeshKind.NONE,
+        "no connectivity to other hosts: the kernel has no WireGuard; install wireguard-go",
+    )
 
 
 def make(name: str) -> None:

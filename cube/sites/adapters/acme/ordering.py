@@ -95,11 +95,9 @@ def _handle_request(order: Request) -> ProcessMessage:
     except messages.Error as error:
         return _classify_error(error)
     except errors.TimeoutError:
-        return Disturbed(f"{order.directory} has not finished it yet")
+        return Disturbed(f"{order.directory} has not completed the order yet")
     except requests.exceptions.SSLError:
-        hint = (
-            "its CA is not trusted; cube cluster settings ingress_acme_ca=FILE names a private one"
-        )
+        hint = "its CA is not trusted; for a private CA, run cube cluster settings ingress_acme_ca=FILE"
         return Disturbed(f"cannot reach {order.directory}: {hint}")
     except requests.exceptions.RequestException as error:
         return Disturbed(f"cannot reach {order.directory}: {_root_cause_text(error)}")

@@ -81,14 +81,14 @@ class HttpNameChecker:
             ):
                 text = await response.content.read(ANSWER_BYTES_MAX)
         except TimeoutError:
-            return NameCheckResult(False, f"{label} does not respond on port {self._port}", False)
+            return NameCheckResult(False, f"{label} is not responding on port {self._port}", False)
         except aiohttp.TooManyRedirects:
             return NameCheckResult(False, f"{label} redirects in a loop")
         except (aiohttp.ClientError, OSError, ValueError):
-            return NameCheckResult(False, f"{label} does not respond on port {self._port}", False)
+            return NameCheckResult(False, f"{label} is not responding on port {self._port}", False)
         if response.status == 200 and text.strip() == answer.encode():
             return NameCheckResult(True)
-        return NameCheckResult(False, f"{label} does not lead to a node of this cluster")
+        return NameCheckResult(False, f"{label} does not point to a node of this cluster")
 
 
 async def _addresses(name: str, port: int) -> list[str]:

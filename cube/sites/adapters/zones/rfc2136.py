@@ -110,7 +110,7 @@ class DynamicZone:
         if (code := reply.rcode()) not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             raise ZoneError(_ERRORS.get(code, DnsError.REJECTED), dns.rcode.to_text(code))
         if not reply.had_tsig:
-            raise ZoneError(DnsError.REJECTED, "its answer is not signed")
+            raise ZoneError(DnsError.REJECTED, "the response is not signed")
         return reply
 
 

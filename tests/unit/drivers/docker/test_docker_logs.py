@@ -58,7 +58,7 @@ def test_log_entries_are_decoded_however_the_stream_is_split(
     found = read_entries(data + chunk(b""), piece_bytes, has_tty=False)
     assert [entry for batch in found for entry in batch] == entries
     for cut in (data, (data + chunk(b""))[:-4], data[:-3]):  # the engine died mid-response
-        with pytest.raises(ValueError, match="cut off"):
+        with pytest.raises(ValueError, match="stream ended"):
             read_entries(cut, piece_bytes, has_tty=False)
 
 
@@ -66,7 +66,7 @@ def test_log_entries_are_decoded_however_the_stream_is_split(
     "data", [b"-5\r\n", b"zz\r\n", b"x" * 99, b"fffffffff\r\n", chunk(b"\x09" * 9)]
 )
 def test_malformed_log_stream_raises_value_error(data: bytes) -> None:
-    with pytest.raises(ValueError, match=r"not a|invalid literal"):
+    with pytest.raises(ValueError, match=r"invalid (chunk|frame|literal)"):
         read_entries(data, 9, has_tty=False)
 
 

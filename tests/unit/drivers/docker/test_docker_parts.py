@@ -619,11 +619,11 @@ def test_start_retries_while_container_name_is_temporarily_in_use(
     ("text", "code", "part"),
     [
         ("dial tcp 127.0.0.1:7705: connect: connection refused", "registry_unreachable", "refused"),
-        ("manifest unknown: manifest unknown", "image_unavailable", "no node that responds"),
+        ("manifest unknown: manifest unknown", "image_unavailable", "no reachable node"),
         (
             "received unexpected HTTP status: 503 Service Unavailable",
             "image_unavailable",
-            "from this cluster: no node that responds has all of it",
+            "from this cluster: no reachable node has the complete image",
         ),
         ("unexpected EOF", "image_unavailable", "from this cluster: unexpected EOF"),
         ("write /data/x: no space left on device", "disk_full", "free some space"),

@@ -37,5 +37,5 @@ def test_arbitrary_bytes_yield_frames_or_raise_value_error(data: bytes) -> None:
 
 def test_oversized_frame_is_rejected_as_soon_as_its_header_arrives() -> None:
     Frames().feed(HEADER.pack(1, FRAME_BYTES_MAX))
-    with pytest.raises(ValueError, match="not a frame"):
+    with pytest.raises(ValueError, match="invalid frame"):
         Frames().feed(HEADER.pack(1, FRAME_BYTES_MAX + 1))

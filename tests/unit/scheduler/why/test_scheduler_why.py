@@ -284,7 +284,7 @@ def test_earlier_rejections_do_not_make_a_running_task_count_as_flapping() -> No
     cluster.submit(web(1))
     for _ in range(3):
         cluster.plan()
-        taken = "tcp port 80 of 10.0.0.1 is in use by nginx (pid 7)"
+        taken = "tcp port 80 on 10.0.0.1 is in use by nginx (pid 7)"
         cluster.report(
             cluster.live("web")[0].id, "rejected", reason="port_taken", message=taken, released=True
         )
@@ -363,7 +363,7 @@ def test_why_command_suggests_freeing_or_changing_a_port_that_is_in_use() -> Non
     cluster.submit(web(1))
     cluster.plan()
     [task] = cluster.live("web").values()
-    message = "tcp port 80 of 10.0.0.1 is in use by nginx (pid 812)"
+    message = "tcp port 80 on 10.0.0.1 is in use by nginx (pid 812)"
     cluster.report(task.id, "rejected", reason="port_taken", message=message)
     [found] = suggestions.why(cluster.state, cluster.now_ms, "web")
     assert message in found.summary

@@ -186,7 +186,7 @@ def test_request_that_outlasts_the_wait_is_reported_in_the_history(
         await world.until(lambda: world.task(ids[0]).ended, 1_500)
         entry = world.task(ids[0]).history[-1]
         assert entry.reason == "requests_open"
-        assert entry.message == "stopped; its stop signal came with 1 request unfinished"
+        assert entry.message == "stopped; 1 request still in progress at the stop signal"
 
     in_world(scenario)
 

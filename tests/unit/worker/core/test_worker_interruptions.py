@@ -20,7 +20,7 @@ from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 EXACT = WorkerSettings(loop_delay_ms=20)  # A short delay keeps the recorded task histories exact.
-STOPPED = "its engine was stopped"
+STOPPED = "the Docker Engine was stopped"
 NEVER = RestartPolicy(policy=RestartCondition.NEVER)
 
 
@@ -156,7 +156,7 @@ def test_container_keeps_its_own_stop_signal_when_the_task_spec_is_no_longer_ava
     ("exit_code", "message"),
     [
         (1, "exited with code 1"),
-        (126, "exited with code 126 (a command that cannot be executed?)"),
+        (126, "exited with code 126 (command not executable?)"),
         (127, "exited with code 127 (command not found?)"),
         (128, "exited with code 128"),
         (129, "killed by signal 1"),

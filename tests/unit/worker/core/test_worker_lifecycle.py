@@ -146,7 +146,7 @@ def test_task_is_rejected_without_starting_when_its_port_is_in_use() -> None:
         [id_] = world.run(host_ports=(20_001,), ports=PORTS)
         task = await world.until_state(id_, S.REJECTED)
         assert task.reason == "port_taken"
-        assert task.message == "tcp port 20001 of host-a is in use by nginx (pid 812)"
+        assert task.message == "tcp port 20001 on host-a is in use by nginx (pid 812)"
         await world.until(lambda: world.task(id_).released, 1000)
         assert world.starts(id_) == 0
 

@@ -43,5 +43,5 @@ def test_oom_kill_without_a_limit_is_attributed_to_node_memory() -> None:
     assert cause_of(observation, 64 << 20).message == "killed: out of memory (the limit is 64 MiB)"
     survived = msgspec.structs.replace(observation, exit_code=3)
     assert cause_of(survived).message == (
-        "exited with code 3; a process of it had been killed: the node is out of memory"
+        "exited with code 3; one of its processes was killed: the node is out of memory"
     )

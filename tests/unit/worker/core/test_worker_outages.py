@@ -57,7 +57,7 @@ async def running(world: World, **group: Any) -> TaskId:
 
 def stop_engine(world: World, id_: TaskId) -> None:
     world.host.engine_down = True
-    world.host.end(NODE, id_, 0, 0, interrupted="its engine was stopped")
+    world.host.end(NODE, id_, 0, 0, interrupted="the Docker Engine was stopped")
 
 
 def cordon_other_node(world: World) -> None:

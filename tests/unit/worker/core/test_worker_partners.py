@@ -35,7 +35,7 @@ def test_task_waits_for_the_container_whose_network_it_shares_and_then_joins_it(
     async def scenario(world: World) -> None:
         [client] = placed(world, "client")
         await world.until(lambda: world.task(client).reason == "no_partner")
-        assert "waits until j.vpn.0 runs" in world.task(client).message
+        assert "waiting for j.vpn.0" in world.task(client).message
         await world.pass_ms(60_000)
         assert world.starts(client) == 0
         [vpn] = placed(world, "vpn")
