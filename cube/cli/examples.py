@@ -16,7 +16,7 @@ EXAMPLES: dict[str, str] = {
     "": """
         cube dev --run hello  # try Cube on this machine
         cube run compose.yaml  # run a compose file
-        cube ps  # what runs where
+        cube ps  # list tasks and their nodes
         """,
     "agent": """
         cube agent --advertise 10.0.0.1  # create a cluster
@@ -25,7 +25,7 @@ EXAMPLES: dict[str, str] = {
         """,
     "agent install": """
         cube agent install --advertise 10.0.0.1  # the first host of a cluster
-        cube agent install --join 10.0.0.1  # the next ones; asks for the token
+        cube agent install --join 10.0.0.1  # other hosts; prompts for a token
         cube agent install --label zone=a --label disk=ssd
         """,
     "agent uninstall": """
@@ -38,7 +38,7 @@ EXAMPLES: dict[str, str] = {
         """,
     "host add": """
         cube host add root@203.0.113.1 root@203.0.113.2 ubuntu@203.0.113.3
-        cube host add root@203.0.113.4  # one more, later
+        cube host add root@203.0.113.4  # add another host later
         cube host add --context lab root@lab1 root@lab2  # another cluster
         cube host add --network 10.0.0.0/24 root@203.0.113.1 root@203.0.113.2
         """,
@@ -51,12 +51,12 @@ EXAMPLES: dict[str, str] = {
         cube host reboot n2
         """,
     "dev": """
-        cube dev --run hello  # three nodes and a first job
-        cube dev --nodes 1 --run compose.yaml
+        cube dev --run compose.yaml  # three nodes that run your application
+        cube dev --nodes 1 --run hello  # one node with the example job
         """,
     "run": """
-        cube run shop.toml
         cube run compose.yaml
+        cube run shop.toml
         cube run --image nginx:1.27 --name web --count 2 -p 8080:80
         cube run --name clock -- sh -c 'while date; do sleep 5; done'  # a process
         """,
@@ -66,8 +66,9 @@ EXAMPLES: dict[str, str] = {
         cube update shop/web --memory 256MiB --plan  # only show what would change
         """,
     "plan": """
-        cube plan shop.toml  # what would `cube run shop.toml` do?
-        cube plan drain n2  # where would the tasks of n2 go?
+        cube plan compose.yaml  # what would `cube run` change?
+        cube plan shop.toml
+        cube plan drain n2  # where would n2's tasks go?
         cube plan lose n2  # and if it failed now?
         cube plan lose  # what happens if any one host dies?
         """,
@@ -77,14 +78,14 @@ EXAMPLES: dict[str, str] = {
         """,
     "ps": """
         cube ps
-        cube ps shop --all  # with finished tasks
+        cube ps shop --all  # include finished tasks
         cube ps --node n2 --state running
         """,
     "logs": """
-        cube logs shop -f  # all tasks of a job, as lines come
+        cube logs shop -f  # follow all tasks of a job
         cube logs shop.web.0 --tail 20
         cube logs shop/web --since 10m --stream stderr
-        cube logs shop --failed  # crashes of the last seven days
+        cube logs shop --failed  # crashes in the last seven days
         cube logs shop --requests -f  # the access log of its sites
         """,
     "exec": """
@@ -97,11 +98,11 @@ EXAMPLES: dict[str, str] = {
         cube port-forward shop/web 8000 0:9090  # two ports; 0 picks a free one
         """,
     "cp": """
-        cube cp shop.web.0:/etc/hostname .  # out of a task
-        cube cp notes.txt shop.web.0:/tmp/  # into it
+        cube cp shop.web.0:/etc/hostname .  # from a task
+        cube cp notes.txt shop.web.0:/tmp/  # to a task
         """,
     "top": """
-        cube top  # live; q ends it
+        cube top  # live view; press q to quit
         cube top shop --sort memory --once
         """,
     "why": """
@@ -114,7 +115,7 @@ EXAMPLES: dict[str, str] = {
         cube scale hello=2  # a job with one group
         """,
     "restart": """
-        cube restart shop  # all tasks, one after the other
+        cube restart shop  # all tasks, one at a time
         cube restart shop.web.0  # only this one, in place
         """,
     "rollback": """
@@ -145,7 +146,7 @@ EXAMPLES: dict[str, str] = {
     "start": "cube start shop",
     "rm": """
         cube rm shop
-        cube rm hello --yes  # without a question, for scripts
+        cube rm hello --yes  # skip the confirmation
         """,
     "node": """
         cube node ls
@@ -158,7 +159,7 @@ EXAMPLES: dict[str, str] = {
     "node show": "cube node show n2",
     "node drain": """
         cube node drain n2
-        cube node drain n2 --deadline 10m  # stop then what is left
+        cube node drain n2 --deadline 10m  # stop remaining tasks after 10 minutes
         """,
     "node undrain": "cube node undrain n2",
     "node cordon": "cube node cordon n2",
@@ -177,8 +178,8 @@ EXAMPLES: dict[str, str] = {
         """,
     "job": """
         cube job ls
-        cube job init > job.toml  # a job file to start with
-        cube job validate job.toml
+        cube job validate compose.yaml
+        cube job init > job.toml  # create a starter job file
         """,
     "job ls": """
         cube job ls
@@ -189,14 +190,15 @@ EXAMPLES: dict[str, str] = {
     "job runs": "cube job runs report",
     "job trigger": "cube job trigger report",
     "job validate": """
-        cube job validate shop.toml
+        cube job validate compose.yaml
         cube job validate -f compose.yaml --profile debug
+        cube job validate shop.toml
         """,
     "job convert": "cube job convert compose.yaml > blog.toml",
     "job init": """
         cube job init mine > mine.toml  # small, ready for `cube run`
         cube job init mine --driver docker > mine.toml
-        cube job init mine --all | less  # every key, with what it means
+        cube job init mine --all | less  # every key, with a description
         """,
     "rebalance": """
         cube rebalance --plan  # only show which tasks would move
@@ -214,17 +216,17 @@ EXAMPLES: dict[str, str] = {
         """,
     "task stop": "cube task stop shop.web.0",
     "task signal": """
-        cube task signal shop.web.0  # SIGHUP: many programs read their settings again
+        cube task signal shop.web.0  # send SIGHUP, which often reloads settings
         cube task signal shop.web.0 SIGUSR1
         """,
     "service": """
         cube service ls
-        cube service resolve shop.web.http  # where healthy tasks answer
+        cube service resolve shop.web.http  # addresses of healthy tasks
         """,
     "service ls": "cube service ls shop",
     "service resolve": """
         cube service resolve shop.web.http  # HOST:PORT of each healthy task
-        cube service resolve web.shop  # what tasks get for this name
+        cube service resolve web.shop  # what the name resolves to in tasks
         """,
     "events": """
         cube events -f
@@ -249,11 +251,11 @@ EXAMPLES: dict[str, str] = {
         cube raft snapshot restore cube.snapshot --data-dir d1 --keys keys.json
         """,
     "secret": """
-        cube secret set db-password  # asks for the value
+        cube secret set db-password  # prompts for the value
         cube secret ls
         """,
     "secret set": """
-        cube secret set db-password  # asks for the value
+        cube secret set db-password  # prompts for the value
         cube secret set tls-key key.pem
         head -c 32 /dev/urandom | base64 | cube secret set session-key
         """,
@@ -291,22 +293,22 @@ EXAMPLES: dict[str, str] = {
     "app assign": "cube app assign shop secret=db_password",
     "app release": "cube app release shop secret=db_password",
     "token": """
-        cube token create --role deployer --description "pipeline of shop"
+        cube token create --role deployer --description "shop pipeline"
         cube token ls
         """,
     "token create": """
-        cube token create --role deployer --description "pipeline of shop"
-        cube token create --lifetime 12h  # a viewer, until tonight
+        cube token create --role deployer --description "shop pipeline"
+        cube token create --lifetime 12h  # a viewer token, valid for 12 hours
         cube token create --role metrics --description prometheus
         """,
     "token ls": "cube token ls",
     "token rm": "cube token rm 3fa9  # the id that `cube token ls` shows",
     "cluster": """
-        cube cluster join-token  # prints what to type on the next host
+        cube cluster join-token  # print the command for a new host
         cube cluster settings
         """,
     "cluster join-token": """
-        cube cluster join-token  # for one host, within an hour
+        cube cluster join-token  # valid for one host and one hour
         cube cluster join-token --uses any --lifetime 1d
         """,
     "cluster join-token ls": "cube cluster join-token ls",
@@ -323,7 +325,7 @@ EXAMPLES: dict[str, str] = {
     "cluster rotate-ca": 'cube cluster rotate-ca --reason "a laptop with backups was stolen"',
     "cluster rotate-keys": "cube cluster rotate-keys",
     "login": """
-        cube login 10.0.0.1  # asks for an API token
+        cube login 10.0.0.1  # prompts for an API token
         cube login ssh://root@10.0.0.1  # through ssh; needs no token and no open port
         cube login 10.0.0.1 --context lab --token-file token
         """,
@@ -344,9 +346,9 @@ EXAMPLES: dict[str, str] = {
         cube volume restore blog_blog-db --at 02:00
     """,
     "volume move": """
-        cube volume move blog_blog-db n2 --dry-run  # size, room and interruption
+        cube volume move blog_blog-db n2 --dry-run  # show size, space, downtime
         cube volume move blog_blog-db n2
-        cube volume move blog_blog-db@n1 n2  # where several nodes have one
+        cube volume move blog_blog-db@n1 n2  # if it is on several nodes
     """,
     "volume backup": "cube volume backup blog_blog-db",
     "volume history": "cube volume history blog_blog-db",
@@ -373,12 +375,12 @@ EXAMPLES: dict[str, str] = {
     "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",
     "volume recover": """
-        cube volume recover blog_blog-db --node n2  # the data is there now
-        cube volume recover blog_blog-db --empty  # start without it
+        cube volume recover blog_blog-db --node n2  # the data is now on n2
+        cube volume recover blog_blog-db --empty  # start without the data
     """,
     "volume rm": """
         cube volume rm blog_blog-db
-        cube volume rm blog_blog-db --node n2  # where several nodes have one
+        cube volume rm blog_blog-db --node n2  # if it is on several nodes
         """,
     "image": """
         cube image push shop/web:1  # then: image = "shop/web:1"
@@ -395,8 +397,8 @@ EXAMPLES: dict[str, str] = {
     "image show": "cube image show shop/web:1",
     "image rm": "cube image rm shop/web:1",
     "ui": """
-        cube ui  # opens the browser, signed in
-        cube ui --print  # prints the address
+        cube ui  # open the dashboard and sign in
+        cube ui --print  # only print the URL
         """,
     "debug": "cube debug bundle",
     "debug bundle": """
@@ -405,7 +407,7 @@ EXAMPLES: dict[str, str] = {
         """,
     "version": "cube version",
     "completion": """
-        eval "$(cube completion bash)"  # for this terminal; in ~/.bashrc for all
+        eval "$(cube completion bash)"  # add to ~/.bashrc to make it permanent
         cube completion fish > ~/.config/fish/completions/cube.fish
         """,
 }

@@ -137,7 +137,7 @@ def restore_from_the_repository(team: Team, s3: S3Server) -> None:
     restore += ["--data-dir", str(first.directory)]
     credentials = dict(line.split("=") for line in CREDENTIALS.split())
     output = team.cube(*restore, code=1, stdin="", RESTIC_PASSWORD="wrong", **credentials)
-    assert "the password does not open the repository" in output
+    assert "wrong password for the repository" in output
     assert not first.directory.exists()
     output = team.cube(*restore, code=0, stdin="", RESTIC_PASSWORD=PASSWORD, **credentials)
     cluster.wait_ready(cluster.start(first))

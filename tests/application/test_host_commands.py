@@ -149,7 +149,7 @@ def test_bad_input_is_refused_before_any_host_is_changed(bed: Bed) -> None:
 
     network.forward(2, OPEN_PORTS - {"7701/tcp"})
     network.forward(3, OPEN_PORTS - {"7703/udp"})
-    assert re.findall(r"(\S+) does not receive (.*) from", refuse(H2, H3, "--yes", code=1)) == [
+    assert re.findall(r"(\S+) is not reachable on (.*) from", refuse(H2, H3, "--yes", code=1)) == [
         ("10.99.0.2", "TCP 7701"),
         ("10.99.0.3", "UDP 7703"),
     ]
@@ -251,7 +251,7 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     with load(bed.network, laptop.home / "load.log", "--reconnect", *urls) as report:
         output = laptop.cube("host", "upgrade", "--program", broken, H1, H2, H3, "--yes", code=1)
         assert "this release is broken" in output
-        assert "it runs its old release again" in output
+        assert "rolled back to the previous release" in output
         assert sum(agent_id(host) not in agents for host in bed.hosts) == 1
         assert {host.path(PROGRAM).read_bytes() for host in bed.hosts} == {old.read_bytes()}
 

@@ -214,7 +214,7 @@ def query_and_dump_the_database(reader: Reader) -> None:
         read_until(process.stdout.fileno(), "forwarding 127.0.0.1:15432 to notes.db.0:5432")
         assert "loaded" in reader.run("psql -h", stdin="SELECT key FROM notes_note;").split()
         reader.run("pg_dump")
-        assert "it is in use" in reader.run("port-forward", code=5)
+        assert "the port is already in use" in reader.run("port-forward", code=5)
         process.send_signal(signal.SIGINT)
         process.wait(COMMAND_TIMEOUT_S)
     assert "1\tloaded\n" in (reader.team.checkout / "notes.sql").read_text()

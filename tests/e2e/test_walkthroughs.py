@@ -352,7 +352,7 @@ update = { min_healthy = "2s" }
     assert "  no DATABASE_URL" in failed
     assert "no DATABASE_URL" in single.cube("logs", "site", "--version", "3").stdout
     assert "no DATABASE_URL" in single.cube("deployment", "show", "site.v3").stdout
-    assert "v3 failed and is rolled back to v2" in single.cube("status", "site").stdout
+    assert "v3 failed and was rolled back to v2" in single.cube("status", "site").stdout
 
 
 def test_default_waits_catch_an_early_exit_and_a_release_that_crashes_later(
@@ -377,7 +377,7 @@ def test_ad_hoc_command_runs_in_the_current_directory_if_the_task_can_access_it(
     single.directory.joinpath("here").touch()
     stderr = single.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")
     is_open = f"the command runs in {single.directory}" in stderr
-    assert is_open or "in an empty directory of its own; the account that tasks run as" in stderr
+    assert is_open or "in its own empty directory; the account that tasks run as" in stderr
     wait_for("it has looked", lambda: not is_open or "here" in single.cube("logs", "x").stdout)
 
 

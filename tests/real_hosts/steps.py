@@ -85,7 +85,7 @@ def _follow_advice_on_firewalld(lab: Lab, host: Host, destinations: Sequence[str
         refusal = str(error)
     else:
         raise AssertionError("cube host add did not notice firewalld")
-    closed = f"{host.address} does not receive TCP 7700, 7701, 7702 and UDP 7702, 7703"
+    closed = f"{host.address} is not reachable on TCP 7700, 7701, 7702 and UDP 7702, 7703"
     assert closed in refusal, refusal
     lab.on_all(lambda one: one.run(f"test ! -e {PROGRAM}; test ! -e /usr/sbin/dockerd"))
     commands = re.findall(f"on root@{host.address}: (firewall-cmd .*)", refusal)

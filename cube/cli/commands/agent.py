@@ -31,22 +31,22 @@ class AgentCommand(GroupWithExamples):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] in SYSTEMD_COMMANDS:
-            what = f"`cube agent {args[0]}` is for systemd, where the agent is a service"
+            what = f"there is no `cube agent {args[0]}`; systemd manages the agent's service"
             raise CommandError(USAGE, what, hint=SYSTEMD_COMMANDS[args[0]])
         return super().resolve_command(ctx, args)
 
 
 @click.group("agent", cls=AgentCommand, invoke_without_command=True)
-@click.option("--insecure", is_flag=True, help="No encryption and no tokens; loopback only.")
-@click.option("--config", metavar="FILE", help="Configuration (see cluster.example.toml).")
-@click.option("--data-dir", metavar="DIR", help="Where this node keeps its state.")
+@click.option("--insecure", is_flag=True, help="Disable encryption and tokens (loopback only).")
+@click.option("--config", metavar="FILE", help="Configuration file (see cluster.example.toml).")
+@click.option("--data-dir", metavar="DIR", help="Directory for this node's state.")
 @click.option("--join", multiple=True, metavar="HOST[:PORT]", help="A node of the cluster to join.")
 @click.option(
     "--token",
-    metavar="T",
-    help="Join token; prefer --token-file or CUBE_JOIN_TOKEN, which others cannot see.",
+    metavar="TOKEN",
+    help="Join token. Other users can see it, so prefer --token-file or CUBE_JOIN_TOKEN.",
 )
-@click.option("--token-file", metavar="FILE", help="File with the join token; - asks for it.")
+@click.option("--token-file", metavar="FILE", help="Read the join token from FILE (- to prompt).")
 @node_options
 @click.pass_context
 def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **flags: Any) -> int:
@@ -57,7 +57,7 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
     """
     if ctx.invoked_subcommand is not None:
         if config or token_file or any(flags.values()):
-            what = f"`cube agent {ctx.invoked_subcommand}` takes its options behind its name"
+            what = f"options must come after `cube agent {ctx.invoked_subcommand}`"
             raise CommandError(USAGE, what, hint=f"cube agent {ctx.invoked_subcommand} --help")
         return OK
     require_node_support("agent")
@@ -74,7 +74,7 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
     except ImportError as error:
         from cube.cli.exits import print_error
 
-        print_error(f"this installation lacks a library: {error.name}", hint="scripts/dev")
+        print_error(f"a required library is not installed: {error.name}", hint="scripts/dev")
         return FAILED
     ignore_write_errors("stdout")  # failing to print the startup banner must not stop the node
     return run(config, flags)

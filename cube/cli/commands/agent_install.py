@@ -17,14 +17,22 @@ from cube.cli.platforms import require_node_support
 
 F = TypeVar("F", bound=Callable[..., Any])
 _NODE_OPTIONS = (
-    click.option("--name", metavar="N", help="This node's name (default: the host's)."),
-    click.option("--bind", metavar="A", help="Address to listen on."),
-    click.option("--advertise", metavar="A", help="Address at which other nodes reach this node."),
-    click.option("--public", metavar="A", help="Address at which users reach it, if different."),
-    click.option("--http", type=int, metavar="P", help="Port of the API and dashboard (7700)."),
-    click.option("--raft", type=int, metavar="P", help="Port of Raft (7701)."),
-    click.option("--gossip", type=int, metavar="P", help="Port of gossip, UDP and TCP (7702)."),
-    click.option("--label", multiple=True, metavar="K=V", help="A label of this node."),
+    click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
+    click.option("--bind", metavar="ADDRESS", help="Address to listen on."),
+    click.option(
+        "--advertise", metavar="ADDRESS", help="Address at which other nodes reach this node."
+    ),
+    click.option(
+        "--public", metavar="ADDRESS", help="Address at which users reach this node, if different."
+    ),
+    click.option(
+        "--http", type=int, metavar="PORT", help="API and dashboard port (default: 7700)."
+    ),
+    click.option("--raft", type=int, metavar="PORT", help="Raft port (default: 7701)."),
+    click.option(
+        "--gossip", type=int, metavar="PORT", help="Gossip port, UDP and TCP (default: 7702)."
+    ),
+    click.option("--label", multiple=True, metavar="K=V", help="Set a label on this node."),
 )
 
 
@@ -41,17 +49,19 @@ def node_options(command: F) -> F:
     "--join-token",
     "--token",
     "join_token",
-    metavar="T",
-    help="Join token; prefer --token-file or CUBE_JOIN_TOKEN, which others cannot see.",
+    metavar="TOKEN",
+    help="Join token. Other users can see it, so prefer --token-file or CUBE_JOIN_TOKEN.",
 )
-@click.option("--token-file", metavar="FILE", help="File with the join token; - asks for it.")
+@click.option("--token-file", metavar="FILE", help="Read the join token from FILE (- to prompt).")
 @node_options
-@click.option("--data-dir", metavar="DIR", help="Where this node keeps its state (/var/lib/cube).")
+@click.option(
+    "--data-dir", metavar="DIR", help="Directory for this node's state (default: /var/lib/cube)."
+)
 @click.option(
     "--user",
     metavar="USER",
-    help="Run the agent as this user, who is created if missing. Then there is no network between tasks "
-    "(default: root).",
+    help="Run the agent as this user (default: root), creating the user if needed. Without "
+    "root, there is no network between tasks.",
 )
 def install(join_token: str | None, token_file: str | None, user: str | None, **flags: Any) -> int:
     """Install the agent as a systemd service.
@@ -67,7 +77,7 @@ def install(join_token: str | None, token_file: str | None, user: str | None, **
 
 
 @click.command("uninstall", cls=WithExamples)
-@click.option("--stop-tasks", is_flag=True, help="Stop the tasks of this host, too.")
+@click.option("--stop-tasks", is_flag=True, help="Also stop the tasks on this host.")
 @yes_option
 def uninstall(stop_tasks: bool, yes: bool) -> int:
     """Remove the agent's service from this host.
@@ -79,6 +89,6 @@ def uninstall(stop_tasks: bool, yes: bool) -> int:
     from cube.cli.install import service
 
     if stop_tasks:
-        confirm("remove the agent's service and stop all tasks of this host", yes=yes)
+        confirm("remove the agent's service and stop all tasks on this host", yes=yes)
     service.uninstall(stop_tasks=stop_tasks)
     return OK

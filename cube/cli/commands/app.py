@@ -9,9 +9,12 @@ from cube.cli.output import listing, note, print_json_result, table
 
 _ACTIONS = {
     "grant": ("Let an application's jobs use sites, ports, secrets and more.", "may use"),
-    "revoke": ("Take back a grant. Running tasks are not stopped.", "is no longer granted"),
+    "revoke": ("Revoke a grant. Running tasks are not stopped.", "is no longer granted"),
     "assign": ("Make an application the owner of jobs, secrets and more.", "owns"),
-    "release": ("End an application's ownership. Nothing is deleted.", "no longer owns"),
+    "release": (
+        "Release resources that an application owns. Nothing is deleted.",
+        "no longer owns",
+    ),
 }
 
 

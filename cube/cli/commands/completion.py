@@ -94,7 +94,7 @@ def completion(shell: str | None, is_question: bool) -> None:
     """Print a shell completion script for commands and the names of jobs, tasks and more."""
     shell = shell or os.path.basename(os.environ.get("SHELL", ""))
     if shell not in _SHELLS:
-        what = f"unknown shell: {shell}" if shell else "no shell named"
+        what = f"unknown shell: {shell}" if shell else "no shell specified"
         hint = "\n".join(f"cube completion {name}" for name in _SHELLS)
         raise CommandError(USAGE, what, hint=hint)
     if is_question:

@@ -23,7 +23,7 @@ def context() -> None:
 
 @command("ls")
 def context_ls(settings: Settings) -> None:
-    """List contexts. The one in use is marked *."""
+    """List contexts. The current one is marked with *."""
     contexts = Contexts(os.environ)
     entries = [known for name in contexts.names() if (known := contexts.get(name)) is not None]
     target = settings.target
@@ -73,7 +73,7 @@ def context_use(settings: Settings, name: str) -> None:
         raise CommandError(FAILED, f"cannot write {contexts.directory}: {error.strerror}") from None
     if settings.output == "json":
         out(json.dumps({"name": "" if name == "-" else name, "in_use": name != "-"}))
-    note(f"using {name}" if name != "-" else "using no context")
+    note(f"using {name}" if name != "-" else "no context is selected")
     warn_about_overriding_variables()
 
 
@@ -81,7 +81,9 @@ def warn_about_overriding_variables() -> None:
     """Warn about environment variables that override the current context."""
     for variable in ("CUBE_ADDR", "CUBE_CONTEXT"):
         if os.environ.get(variable):
-            note(f"{variable} is set and comes first: unset {variable}")
+            note(
+                f"{variable} is set and overrides the context; to use the context: unset {variable}"
+            )
 
 
 @command("rm")
@@ -91,14 +93,14 @@ def context_rm(settings: Settings, name: str, yes: bool) -> None:
     """Delete a context from this machine. Its token is not revoked."""
     contexts = Contexts(os.environ)
     _ = _require_context(contexts, name)
-    confirm(f"delete context {name} with this machine's copy of its token", yes=yes)
+    confirm(f"delete context {name} and this machine's copy of its token", yes=yes)
     try:
         contexts.remove(name)
     except OSError as error:
         raise CommandError(FAILED, f"cannot delete {name}: {error.strerror}") from None
     if settings.output == "json":
         out(json.dumps({"name": name, "removed": True}))
-    note(f"removed context {name}; its token stays valid until `cube token rm`")
+    note(f"removed context {name}; its token stays valid until you run `cube token rm`")
 
 
 @command("show")
@@ -112,7 +114,7 @@ def context_show(settings: Settings) -> None:
             digits = fingerprint(Path(ca_file).read_text(encoding="ascii"))
         except (OSError, ValueError) as error:
             raise CommandError(FAILED, f"cannot read the CA {ca_file}: {error}") from None
-    origin = target.origin or "nothing says otherwise"
+    origin = target.origin or "default"
     used = target.context.name if target.context is not None else ""
     if settings.output == "json":
         fields = {
@@ -140,9 +142,9 @@ def _token_source(settings: Settings) -> str:
     if not settings.credentials.token:
         return "–"
     return (
-        "the context's"
+        "from the context"
         if settings.target.context is not None
-        else "of this machine's data directory"
+        else "from this machine's data directory"
     )
 
 
@@ -153,7 +155,7 @@ def _require_context(contexts: Contexts, name: str) -> Context:
         raise CommandError(
             NOT_FOUND,
             f"there is no context {name}",
-            f"known: {known}" if known else "",
+            f"available contexts: {known}" if known else "",
             "cube context ls" if known else "cube login HOST",
         )
     return context

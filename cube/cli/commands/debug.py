@@ -17,13 +17,13 @@ from cube.model.units import format_size, plural
 TIMEOUT_S = 10.0  # timeout per request; data from an unresponsive node is listed as missing
 MISSING_SHOWN_MAX = 20
 
-ABOUT = """A bug report of Cube, made by `cube debug bundle` of release {version} ({build}) at {at}.
+ABOUT = """Cube debug bundle, created by `cube debug bundle` {version} ({build}) at {at}.
 
-cluster/  state as one node has it     jobs/   versions, and why tasks do not run
-nodes/    what each node says of itself: its log, Raft, gossip, metrics, host
+cluster/  state as seen by one node    jobs/   versions, and why tasks are not running
+nodes/    each node's log, Raft and gossip status, metrics and host details
 
 Hidden: values of variables, arguments, labels, health checks and their output; tokens, keys, passwords.
-Not hidden: names, addresses, images, paths, and what the agents have logged. Look before you send it.
+Not hidden: names, addresses, images, paths, and the agents' logs. Review the files before you share them.
 
 Missing: {missing}
 """
@@ -93,9 +93,9 @@ def _print_summary(
     for text in missing[:MISSING_SHOWN_MAX]:
         note(f"  missing: {text}")
     out(path)
-    note(f"wrote {plural(len(files), 'file')}, readable only for you")
+    note(f"wrote {plural(len(files), 'file')}, readable only by you")
     note("hidden: values of variables, arguments and labels, tokens, keys")
-    note("not hidden: names, addresses, images, logs; look before you send it:")
+    note("not hidden: names, addresses, images, logs; review the files before you share them:")
     note(f"  tar -xzf {path} && less {name}/*.txt {name}/*/*")
 
 

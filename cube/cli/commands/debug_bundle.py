@@ -60,7 +60,7 @@ class Bundle:
         """
         with self._make_client() as client:
             _ = client.status()
-            on_progress("asking for jobs")
+            on_progress("collecting jobs")
             jobs = self._try("jobs", lambda client: client.read_list("/v1/jobs")) or []
             chosen = sorted(
                 jobs, key=lambda job: job["status"] in ("running", "completed", "stopped")
@@ -73,11 +73,11 @@ class Bundle:
             names = [job["name"] for job in chosen[:JOBS_MAX]]
             for name, data in zip(names, pool.map(self._job, names), strict=True):
                 files[f"jobs/{_safe_path_component(name)}.json"] = data
-            on_progress("asking for the state of the cluster")
+            on_progress("collecting the cluster's state")
             for name, data in zip(_LISTS, pool.map(self._fetch_list, _LISTS), strict=True):
                 files[f"cluster/{name}.json"] = data
             files["cluster/events.json"] = self._try("events", self._events)
-            on_progress(f"asking {len(nodes)} nodes")
+            on_progress(f"collecting data from {len(nodes)} nodes")
             for node, data in zip(nodes, pool.map(self._node, nodes), strict=True):
                 self._add_node(_safe_path_component(node["name"]), data)
         for name, data in files.items():
@@ -125,10 +125,10 @@ class Bundle:
             self.missing.append(f"node {name}, which is {node['status']}")
             return {}
         use = self._try(
-            f"use of tasks on {name}", lambda client: _read_json(client, f"{path}/stats")
+            f"resource usage of tasks on {name}", lambda client: _read_json(client, f"{path}/stats")
         )
         data = self._try(
-            f"log and host of {name}", lambda client: _read_json(client, f"{path}/debug")
+            f"log and host details of {name}", lambda client: _read_json(client, f"{path}/debug")
         )
         return {"stats": use, **(data or {})}
 

@@ -118,9 +118,12 @@ class DevCluster:
 @command("dev")
 @click.option("--nodes", type=Count(1, NODES_MAX), default=3, help="Number of agents (default: 3).")
 @click.option(
-    "--run", "job", metavar="NAME|FILE", help="First job: hello, or a job or compose file."
+    "--run",
+    "job",
+    metavar="NAME|FILE",
+    help="Run a compose file, a job file or the example job hello.",
 )
-@click.option("--keep", is_flag=True, help="Keep the data after the end.")
+@click.option("--keep", is_flag=True, help="Keep the cluster's data on exit.")
 @allow_read_option
 def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     """Start a temporary cluster on this machine, with real agents and real failures. Ctrl-C stops
@@ -188,7 +191,10 @@ def _first_job(job: str | None) -> ReadJob | None:
 def _start(cluster: DevCluster, nodes: int) -> None:
     base, cluster.claim = _claim_ports(nodes)
     if base != PORT_FIRST:
-        note(f"Ports from {PORT_FIRST} on are in use, by another cluster perhaps: taking {base} …")
+        note(
+            f"The default ports ({PORT_FIRST} and up) are in use, possibly by another cluster; "
+            f"using {base} instead …"
+        )
     for number in range(nodes):
         http = base + PORT_STEP * number
         agent = DevAgent(f"n{number + 1}", http, cluster.directory / f"n{number + 1}")
@@ -223,7 +229,7 @@ def _claim_ports(nodes: int) -> tuple[int, socket.socket]:
         if all(_is_free(port) for port in ports):
             return base, claim
         claim.close()
-    raise CommandError(FAILED, "no free ports found from 7700 on")
+    raise CommandError(FAILED, "no free ports found at or above 7700")
 
 
 def _is_free(port: int) -> bool:
@@ -317,10 +323,12 @@ def _print_drivers(client: Client) -> None:
     docker = client.nodes()[0].drivers.get("docker")
     if docker is not None and docker.healthy:
         version = docker.attributes.get("version", "")
-        note(f"Docker Engine {version} found: container jobs and process jobs run.")
+        note(f"Docker Engine {version} found: you can run both container jobs and process jobs.")
     else:
-        why = docker.reason if docker is not None else "switched off"
-        note(f"no Docker Engine ({why}): process jobs run, container jobs stay pending")
+        why = docker.reason if docker is not None else "disabled"
+        note(
+            f"no Docker Engine ({why}): process jobs will run, but container jobs will stay pending"
+        )
     if os.geteuid() != 0:
         note(f"Without root, {' '.join(WITHOUT_ROOT)}.")
 

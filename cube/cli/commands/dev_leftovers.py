@@ -116,7 +116,7 @@ def end_tasks(directory: Path) -> None:
         try:
             ended = end_tasks_now(config)
         except CubeError as error:
-            note(f"{data_dir.name}: some tasks may still run: {error}")
+            note(f"{data_dir.name}: some tasks may still be running: {error}")
             continue
         if ended:
-            note(f"{data_dir.name}: {plural(ended, 'task')} ended that its agent had left")
+            note(f"{data_dir.name}: stopped {plural(ended, 'task')} that its agent left running")

@@ -21,18 +21,21 @@ POLL_S = 0.5
 
 @group("dns")
 def dns() -> None:
-    """Manage the DNS records of sites. cube cluster settings dns_provider=NAME turns this on."""
+    """Manage the DNS records of sites.
+
+    To enable DNS management, run `cube cluster settings dns_provider=NAME`.
+    """
 
 
 @command("ls")
 def dns_ls(settings: Settings) -> None:
-    """List the names of sites, and the records that Cube keeps for them."""
+    """List site names and the DNS records that Cube manages for them."""
     names = listing(settings, settings.client, "/v1/dns", settings.client.dns_names)
     if names is None:
         return
     table(["NAME", "ADDRESSES", "STATUS"], [_row(one) for one in names])
     if any(one.status is DnsStatus.FOREIGN for one in names):
-        note("to have Cube replace foreign records: cube dns take-over NAME")
+        note("to let Cube replace records that it did not create: cube dns take-over NAME")
 
 
 def _row(one: DnsNameView) -> list[str]:
@@ -50,17 +53,17 @@ def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None
     chosen = []
     for name in dict.fromkeys(name.lower().removesuffix(".") for name in names):
         if (one := known.get(name)) is None:
-            raise CommandError(NOT_FOUND, f"no site has the name {name}", hint="cube dns ls")
+            raise CommandError(NOT_FOUND, f"there is no site named {name}", hint="cube dns ls")
         if one.foreign:
             chosen.append(one)
         elif one.records:
-            note(f"Cube already keeps all records of {name}")
+            note(f"Cube already manages all records of {name}")
         else:
             raise CommandError(CONFLICT, f"cannot take over {name}", one.message, "cube dns ls")
     if chosen:
         lines = [line for one in chosen for line in _describe_foreign(one)]
-        lines.append("Cube gives each name the addresses of the nodes that serve sites instead")
-        lines.append("it deletes a name's records when its site is removed")
+        lines.append("Cube will point each name at the nodes that serve sites instead")
+        lines.append("Cube deletes a name's records when its site is removed")
         action = f"take over the records of {plural(len(chosen), 'name')}{settings.at_cluster}"
         announce_and_confirm(action, lines, yes=yes)
     print_json_result(settings, client.take_over_records(chosen))
@@ -96,7 +99,7 @@ def wait_for_visitors(client: Client, node_id: str, timeout_s: float | None) -> 
     if node.draining and node.in_dns:
         failures = (one.message for one in client.dns_names() if one.status is DnsStatus.FAILED)
         why = clean(next(failures, "no other node can take its place"))
-        note(f"warning: DNS records still lead to the address of {node.name}: {why}")
+        note(f"warning: DNS records still point to {node.name}: {why}")
 
 
 for item in (dns_ls, dns_take_over):

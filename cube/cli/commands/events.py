@@ -28,8 +28,8 @@ KIND_CHARS = 10  # wide enough for the words `registered` and `preparing`
     "--topic",
     metavar="TOPIC",
     multiple=True,
-    help="cluster, node, job, deployment, task, exec, secret or config (default: these); or audit: who "
-    "changed what, and what was refused.",
+    help="Show only this topic: cluster, node, job, deployment, task, exec, secret, config or "
+    "audit (default: all but audit). audit shows who changed what, and which requests were denied.",
 )
 @click.option("-n", "--tail", type=Count(0), help="Number of past events (default: 100).")
 @click.option(
@@ -79,7 +79,7 @@ def events(
         head = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(subject):<{NAME_CHARS}}"
         out_with_comment(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))
     if is_silent:
-        note("no such events; -f waits for new ones")
+        note("no matching events; use -f to wait for new ones")
 
 
 def _clock_time(at: object) -> str:

@@ -165,7 +165,7 @@ def _abbreviate(names: Sequence[str]) -> str:
 @command("push")
 @click.argument("names", nargs=-1, metavar="NAME[:TAG]...|-")
 @click.option(
-    "--file", "file", metavar="FILE", help="An archive of `docker save`; - is standard input."
+    "--file", "file", metavar="FILE", help="Read a `docker save` archive (- for standard input)."
 )
 def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
     """Push images from the local Docker Engine to the cluster. Only missing layers are sent.
@@ -176,7 +176,7 @@ def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
         names, file = names[1:], "-"
     if file is None and not names:
         raise CommandError(
-            USAGE, "no image given", hint="cube image push NAME:TAG\ndocker image ls"
+            USAGE, "no image specified", hint="cube image push NAME:TAG\ndocker image ls"
         )
     if file is None and (archive := next(filter(_is_archive, names), "")):
         raise CommandError(

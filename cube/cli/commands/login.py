@@ -29,7 +29,7 @@ from cube.model.units import plural
     "--fingerprint",
     "expected",
     metavar="SHA256",
-    help="Expected fingerprint of the cluster's CA, in place of the question.",
+    help="Verify the cluster's CA against this fingerprint instead of prompting.",
 )
 @yes_option
 def login(settings: Settings, host: str, expected: str | None, yes: bool) -> None:
@@ -47,10 +47,12 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     log_in = _log_in_through_ssh if is_ssh(host) else _log_in_directly
     context = log_in(settings, host, expected, yes=yes)
     others = len(context.addresses) - 1
-    known = f"; knows {plural(others, 'more node')}" if others else ""
+    known = f"; found {plural(others, 'more node')}" if others else ""
     note(f"logged in to {context.name}{known}")
     if context.addresses[0].startswith("http://"):
-        note("it speaks plain HTTP: whoever is in between can read and change everything")
+        note(
+            "the cluster uses plain HTTP: anyone on the network path can read and modify the traffic"
+        )
     warn_about_overriding_variables()
     note("next: cube status")
 
@@ -95,7 +97,7 @@ def _log_in_directly(settings: Settings, host: str, expected: str | None, *, yes
     elif expected:
         raise CommandError(
             FORBIDDEN,
-            f"{introduction.address} has no CA: it speaks plain HTTP",
+            f"{introduction.address} has no CA because it uses plain HTTP",
             "nothing was sent to it",
         )
     elif (settings.token or os.environ.get("CUBE_TOKEN")) and not parse_address(host).scheme:
@@ -103,9 +105,9 @@ def _log_in_directly(settings: Settings, host: str, expected: str | None, *, yes
         # token to it.
         raise CommandError(
             FORBIDDEN,
-            f"{introduction.address} speaks plain HTTP, and there is an API token",
+            f"{introduction.address} uses plain HTTP, which would expose your API token",
             "nothing was sent to it",
-            f"cube login {introduction.address}    to send it unencrypted",
+            f"cube login {introduction.address}    to send the token unencrypted",
         )
     addresses, ca_pem = [introduction.address], introduction.ca_pem
     return save_context(Contexts(os.environ), addresses, ca_pem, token, settings.context, yes=yes)
@@ -122,17 +124,18 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
         if wanted != digits:
             raise CommandError(
                 FORBIDDEN,
-                f"{address} has another CA than expected",
+                f"{address} does not have the expected CA",
                 f"its fingerprint is {format_fingerprint(digits)}; nothing was sent to it",
             )
         return
     note(f"The CA of the cluster at {address} has the fingerprint\n  {format_fingerprint(digits)}")
-    note("On a node of the cluster, `cube context show` prints the same.")
+    note("To verify it, run `cube context show` on a node of the cluster.")
     if not sys.stdin.isatty():
         raise CommandError(
             USAGE,
             "there is no terminal to ask whether this is your cluster",
-            hint=f"cube login {address} --fingerprint {digits}    once you have compared it",
+            hint=f"cube login {address} --fingerprint {digits}    after you have verified "
+            "the fingerprint",
         )
     if not click.confirm("Is this your cluster?", err=True):
-        raise CommandError(FAILED, "nothing was kept, and nothing was sent to it")
+        raise CommandError(FAILED, "login cancelled; nothing was saved or sent")

@@ -16,20 +16,24 @@ from cube.model.views.notifications import NotifyTargetView
 
 @group("notify")
 def notify() -> None:
-    """Send problems to e-mail, Slack, Telegram, ntfy, a webhook and more."""
+    """Send notifications about problems to email, Slack, Telegram, ntfy, a webhook and more."""
 
 
 def _check_name(name: str) -> None:
     # A URL that was given as the name must reach neither an error message nor the audit trail.
     if not TARGET_NAME.fullmatch(name):
-        why = f"the name of a target has {TARGET_NAME_ACCEPTED}"
+        why = f"a target name must have {TARGET_NAME_ACCEPTED}"
         raise CommandError(USAGE, "invalid name", why, "cube notify add NAME URL")
 
 
 @command("add")
 @click.argument("name")
 @click.argument("url", required=False, metavar="[URL]")
-@click.option("--heartbeat", is_flag=True, help="Request this HTTP URL every minute instead.")
+@click.option(
+    "--heartbeat",
+    is_flag=True,
+    help="Send a heartbeat request to this HTTP URL every minute instead.",
+)
 def notify_add(settings: Settings, name: str, url: str | None, heartbeat: bool) -> None:
     """Add a target. Its URL is stored as a secret.
 
@@ -85,7 +89,7 @@ def notify_test(settings: Settings, name: str) -> None:
         hint = f"to change the URL: cube notify rm {name}, then cube notify add {name} URL"
         raise CommandError(FAILED, f"{result.node} could not notify {name}", result.failure, hint)
     print_json_result(settings, result)
-    note(f"{name} accepted a test from {result.node}")
+    note(f"{name} accepted a test message from {result.node}")
 
 
 @command("rm")

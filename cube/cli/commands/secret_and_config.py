@@ -62,7 +62,7 @@ def _set_command(kind: str) -> click.Command:
             return
         note(f"{kind} {name} is at version {changed.version} ({plural(len(value), 'byte')})")
         if name.startswith(CERT):
-            note(f"https://{name.removeprefix(CERT)} is served with it")
+            note(f"https://{name.removeprefix(CERT)} is now served with this certificate")
             return
         if name == DNS_SECRET:
             _test_dns_credentials(settings)
@@ -72,7 +72,7 @@ def _set_command(kind: str) -> click.Command:
             return
         if kind == "secret" and value.endswith(b"\n"):
             note(
-                "the value ends with a newline; to store it without: printf %s … | cube secret set"
+                "the value ends with a newline; to store it without one: printf %s … | cube secret set"
             )
         if changed.jobs:
             more = changed.job_count - len(changed.jobs)
@@ -101,10 +101,10 @@ def _test_dns_credentials(settings: Settings) -> None:
         _ = settings.client.change_settings({"dns_zone": shown.dns_zone})
     except ApiProblem as problem:
         note(
-            f"warning: {problem.detail}; the sites' records do not follow the nodes until it works"
+            f"warning: {problem.detail}; the sites' DNS records will not be updated until this is fixed"
         )
     else:
-        note(f"{shown.dns_provider} accepts it for the zone {shown.dns_zone}")
+        note(f"{shown.dns_provider} accepts the credentials for the zone {shown.dns_zone}")
 
 
 def _read_value(kind: str, name: str, file: str | None) -> bytes:
@@ -128,15 +128,15 @@ def _read_value(kind: str, name: str, file: str | None) -> bytes:
         raise CommandError(
             USAGE,
             f"cannot read {file}: {error.strerror}",
-            "the second word names a file; values are not accepted on the command line, where "
+            "the second argument must be a file; values are not accepted on the command line, where "
             "others can see them",
             f"printf %s … | cube {kind} set {name}",
         ) from None
     if len(value) > bytes_max:
         raise CommandError(
             USAGE,
-            f"the value has more than {bytes_max} bytes",
-            f"{kind}s are kept in the cluster's own log",
+            f"the value is larger than {bytes_max} bytes",
+            f"{kind}s are stored in the cluster's replicated log",
             "use a volume or an image for larger files",
         )
     if not value and kind == "secret":

@@ -206,13 +206,15 @@ def _explain(found: ServiceView, job: str, services: Sequence[ServiceView]) -> N
         {entry.job for entry in each if entry.job != found.job and _share_network(entry, found)}
     )
     but = f" (not {', '.join(isolated_groups)}: no common network)" if isolated_groups else ""
-    too = f", by those of {', '.join(others)} as {full}" if others else ""
+    too = f", and by tasks of {', '.join(others)} as {full}" if others else ""
     short = found.names[0] if found.names else found.group
-    note(f"found by tasks of {found.job} as {short}{but}{too}")
+    note(f"resolvable by tasks of {found.job} as {short}{but}{too}")
     if job and not others:
-        note(f"other jobs do not find it: they are not in {_networks(found)}")
+        note(f"other jobs cannot resolve the name: they are not in {_networks(found)}")
     if not found.vip:
-        note("only on the same Docker Engine: the nodes have no network between them")
+        note(
+            "reachable only on the same Docker Engine, because there is no network between the nodes"
+        )
 
 
 def _share_network(service: ServiceView, other: ServiceView) -> bool:
@@ -232,7 +234,10 @@ def _unknown_service_error(name: str, services: Sequence[ServiceView]) -> Comman
         for text in (*entry.names, f"{entry.group}.{entry.job}", entry.name)
     }
     near = difflib.get_close_matches(name, sorted(known), n=SUGGESTIONS_MAX)
-    why = "no job has a group or an alias of that name, so a task is sent to the host's DNS servers"
+    why = (
+        "no job has a group or an alias of that name, so a task's lookup is forwarded to the "
+        "host's DNS servers"
+    )
     if "." not in name:
         why = "no job has a group or an alias of that name"
     hints = [f"cube service resolve {entry}" for entry in near] or ["cube service ls"]

@@ -96,7 +96,7 @@ def _print_rollout(client: Client, job: JobView) -> None:
     newest = client.deployment(job.name)
     if newest.rolls_back:
         logs = logs_command(job.name, newest.rolls_back)
-        out(f"v{newest.rolls_back} failed and is rolled back to v{newest.from_version}: {logs}")
+        out(f"v{newest.rolls_back} failed and was rolled back to v{newest.from_version}: {logs}")
     if summary := rollout_summary(newest):
         out(summary)
 

@@ -13,7 +13,9 @@ from cube.model.units import listed
 from cube.model.views.stored import StoredView
 
 NAMED_MAX = 20  # maximum number of secrets named in one line
-CERTIFICATES_REPLACED = "site certificates that Cube ordered are replaced, and the old ones revoked"
+CERTIFICATES_REPLACED = (
+    "site certificates that Cube obtained are replaced, and the old ones revoked"
+)
 
 
 def exposed(client: Client, node_id: str) -> list[str]:
@@ -32,14 +34,14 @@ def exposed(client: Client, node_id: str) -> list[str]:
     others = [secret.name for secret in secrets if secret.name not in (*used, *backup)]
     lines = []
     if used:
-        lines.append(f"secrets of jobs that ran there: {_names(used)}")
+        lines.append(f"secrets of jobs that ran on the node: {_names(used)}")
     if others:
-        lines.append(f"every node can open all secrets, so these too: {_names(others)}")
+        lines.append(f"all other secrets, because every node can decrypt them: {_names(others)}")
     if backup:
-        lines.append(f"with these, a thief can read and delete all backups: {_names(backup)}")
+        lines.append(f"secrets that let an attacker read and delete all backups: {_names(backup)}")
     return [
         *lines,
-        "what else was on its disk: volumes, SSH and TLS keys, logins of the Docker Engine",
+        "anything else on its disk: volumes, SSH and TLS keys, Docker's registry credentials",
     ]
 
 
@@ -52,17 +54,19 @@ def next_steps(secrets: Sequence[StoredView]) -> list[str]:
     if ordered:
         lines += [
             f"after the rotation, Cube replaces and revokes these certificates: {_names(ordered)}",
-            "  the old ones are served until then; cube service ls shows those that are left",
+            "  the old ones are served until then; cube service ls shows which remain",
         ]
     if uploaded:
         lines.append("Cube cannot replace the certificates that you uploaded:")
         lines += [f"  {clean(name)}" for name in uploaded]
         lines.append(
-            "  get each with a new key, run cube secret set cert/HOST, and have the old one revoked"
+            "  reissue each with a new key, run cube secret set cert/HOST, and revoke the "
+            "old certificate"
         )
     if any(secret.name in BACKUP_SECRETS for secret in secrets):
         lines += [
-            "revoke the backup repository's login at its provider, and set a new backup/credentials",
+            "revoke the backup repository's credentials at its provider, and set a new "
+            "backup/credentials",
             "  a new password does not change restic's key: use a new repository for later backups",
             "  the cluster's state and keys are not backed up until you run both of these:",
             "  cube secret set backup/password; cube cluster settings volume_repository=NEW_ADDRESS",
@@ -76,9 +80,10 @@ def next_steps(secrets: Sequence[StoredView]) -> list[str]:
         "each node keeps its node.key, and a copy of that file still gives full access:",
         "  if a node's files were copied, run cube node rm --compromised NODE and join it again",
         "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists all",
-        "jobs, secrets and settings that a thief changed stay as they are; review them:",
+        "jobs, secrets and settings that an attacker changed are not reverted; review them:",
         "  cube events --topic audit -n 1000",
-        "  cube job ls, cube job versions JOB, cube cluster settings   (a node can bypass the audit)",
+        "  cube job ls, cube job versions JOB, cube cluster settings   (a node can bypass "
+        "the audit log)",
     ]
 
 

@@ -26,7 +26,8 @@ def token() -> None:
     type=click.Choice(ROLES),
     default="viewer",
     show_default=True,
-    help="metrics is for Prometheus, viewer reads, deployer runs jobs, operator does everything.",
+    help="metrics is for Prometheus, viewer is read-only, deployer can run jobs, and operator "
+    "has full access.",
 )
 @click.option("--lifetime", metavar="TIME", help="Lifetime, such as 12h (default: never expires).")
 @click.option("--description", default="", help="Description, shown in lists.")
@@ -41,7 +42,7 @@ def token_create(
     # An empty name (e.g. from an unset shell variable) must not produce a token that is valid for
     # the whole cluster.
     if app == "":
-        raise click.UsageError("--app needs the name of an application")
+        raise click.UsageError("--app requires an application name")
     created = settings.client.create_token(
         role, None if lifetime == "never" else lifetime, description, app or ""
     )
@@ -51,19 +52,21 @@ def token_create(
     out(created.token)
     until = f"until {created.expires_at}" if created.expires_at else "until it is removed"
     scope = f"{role} of application {app}" if app else role
-    note(f"token {created.id}, {scope}, {until}; it is not shown again")
+    note(f"token {created.id}, {scope}, {until}; it will not be shown again")
     if app and role == "viewer":
         note("a viewer can only read; to deploy, create a token with --role deployer")
     if role != "metrics":
-        note("on another machine: cube login HOST    asks for it; or CUBE_TOKEN, --token-file FILE")
-    note(f"cube token rm {created.id} ends it")
+        note(
+            "to use it on another machine, run cube login HOST, set CUBE_TOKEN or pass --token-file FILE"
+        )
+    note(f"to revoke it: cube token rm {created.id}")
 
 
 @command("ls")
 def token_ls(settings: Settings) -> None:
     """List the tokens that have not expired, without their secrets.
 
-    The last use covers all nodes, and is updated every ten minutes.
+    LAST USED covers all nodes and is updated every ten minutes.
     """
     client = settings.client
     tokens = listing(settings, client, "/v1/tokens", client.tokens, "id")
@@ -108,13 +111,16 @@ def _aftermath(removed: TokenRemoved) -> Iterator[str]:
     yield from _lines(
         ("stopping its one-off commands: {}", removed.stopping),
         ("its one-off commands keep running; stop each with cube task stop: {}", removed.running),
-        ("these nodes accept it and run its commands until they return: {}", removed.absent_nodes),
+        (
+            "these nodes still accept the token and run its commands until they reconnect: {}",
+            removed.absent_nodes,
+        ),
         ("it created tokens that stay valid; see cube token rm: {}", removed.tokens),
         ("it created join tokens; see cube cluster join-token rm: {}", removed.join_tokens),
     )
     leaked = _lines(
         ("  review the versions that it deployed (cube job versions JOB): {}", versions),
-        ("  end the tasks that outlast a deploy (cube task signal ID KILL): {}", tasks),
+        ("  kill the tasks that would survive a redeploy (cube task signal ID KILL): {}", tasks),
         ("  review what it stored: {}", removed.written),
         ("  replace the secrets that it could read (cube secret set NAME): {}", removed.secrets),
         ("  replace the passwords in these jobs' variables, and restart them: {}", removed.jobs),

@@ -32,13 +32,15 @@ FRAGMENT = "sign-in"
 
 
 @command("ui")
-@click.option("--print", "is_printed", is_flag=True, help="Print the address, open nothing.")
+@click.option(
+    "--print", "is_printed", is_flag=True, help="Print the URL instead of opening a browser."
+)
 def ui(settings: Settings, is_printed: bool) -> None:
     """Open the dashboard and sign in.
 
     The dashboard opens in your browser. If there is none, a one-time sign-in URL is printed
-    instead. The cluster's dashboard_site is used if it works from here. Otherwise, after `cube login
-    ssh://…`, the dashboard works for as long as this command runs.
+    instead. The cluster's dashboard_site is used if it is reachable from this machine. Otherwise,
+    after `cube login ssh://…`, the dashboard works for as long as this command runs.
     """
     client = settings.client
     code = _sign_in_code(settings, client)
@@ -56,7 +58,7 @@ def ui(settings: Settings, is_printed: bool) -> None:
             settings.remember()
             _show(settings, Address("https", "127.0.0.1", port.port), code, is_printed=is_printed)
             sys.stdout.flush()
-            note(f"forwarding the dashboard through {address}; Ctrl-C ends it")
+            note(f"forwarding the dashboard through {address}; press Ctrl-C to stop")
             server.join()
         finally:
             port.shutdown()
@@ -67,7 +69,10 @@ def _leads_to_cluster(client: Client, site: str) -> bool:
     node_id = node_behind(site)
     if node_id and any(node.id == node_id and node.status == "ready" for node in client.nodes()):
         return True
-    note(f"https://{site} does not lead to this cluster with a trusted certificate; using a node")
+    note(
+        f"https://{site} does not point to this cluster or has no trusted certificate; using a "
+        "node's address"
+    )
     return False
 
 
@@ -94,22 +99,26 @@ def _show(
         return
     if address and address.scheme == "https" and (ca_file := settings.credentials.ca_file):
         note(
-            f"the browser warns of an unknown certificate unless it trusts the cluster's CA, {ca_file}"
+            "the browser will warn about an unknown certificate unless it trusts the "
+            f"cluster's CA, {ca_file}"
         )
     if not is_printed and sys.stdout.isatty():
         program = find_browser(os.environ)
         if program is not None:
             note("opening the dashboard")
             if open_browser(program, url):
-                note(f"the browser has it: {page}")
+                note(f"opened {page} in your browser")
                 return
-            note("no browser came; open this address:")
+            note("could not open a browser; open this URL:")
     out(url)
     if code.code:
-        note(f"it signs in one browser, within {code.expires_in / 60:.0f} minutes")
+        note(f"the link signs in one browser and expires in {code.expires_in / 60:.0f} minutes")
     if address and is_loopback(address.host) and (host := _ssh_server_address()):
         local_address = join_address(address.host, address.port)
-        note("only this host reaches it; to open it on your own machine, run there first:")
+        note(
+            "the dashboard is reachable only from this host; to open it on your own machine, "
+            "first run this there:"
+        )
         note(f"  ssh -L {address.port}:{local_address} {host}")
 
 
@@ -121,7 +130,7 @@ def _sign_in_code(settings: Settings, client: Client) -> SignInCode:
     if not settings.credentials.token:
         _ = client.is_alive()  # this call finds a responsive agent without requiring a token
         if client.scheme == "https":
-            note("no API token here; the dashboard asks for one")
+            note("no API token found; the dashboard will ask for one")
         return SignInCode("", 0)
     return client.sign_in_code()
 

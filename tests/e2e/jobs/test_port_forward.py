@@ -130,7 +130,7 @@ def test_database_stays_reachable_when_its_task_is_replaced_and_the_agent_dies(
         foreign = stack.enter_context(socket.create_server(("0.0.0.0", 0)))
         taken = foreign.getsockname()[1]
         refused = cluster.cube("port-forward", "forwarded/db", f"{taken}:5432", code=5)
-        assert "it is in use" in refused.stderr
+        assert "the port is already in use" in refused.stderr
         process, (port, to_foreign) = stack.enter_context(
             forwarding(cluster, cluster.nodes[:2], "forwarded/db", "0:5432", f"0:{taken}")
         )

@@ -349,9 +349,9 @@ def test_all_keys_are_replaced_when_compromised_node_is_removed(
         assert set(keys).isdisjoint(old_keys)
     assert gone_id not in secure.cube(*user, "-o", "json", "node", "ls", data_dir=nothing).stdout
     for sentence in (
-        "secrets of jobs that ran there: password\n",
-        "so these too: other\n",
-        "the new keys go to n2, n3",
+        "secrets of jobs that ran on the node: password\n",
+        "every node can decrypt them: other\n",
+        "sending the new keys to n2, n3",
         f"added the cluster's new CA to {copy}",
         "replaced the CA",
         "cube events --topic audit",

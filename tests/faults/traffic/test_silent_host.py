@@ -188,7 +188,7 @@ def test_address_leaves_a_frozen_agent_and_does_not_return_when_it_thaws(shop: S
 
 
 def test_address_that_no_node_can_hold_does_not_replace_the_one_that_works(shop: Shop) -> None:
-    with pytest.raises(AssertionError, match=f"so it is {ADDRESS} again"):
+    with pytest.raises(AssertionError, match=f"reverted to {ADDRESS}"):
         shop.cluster.cube("cluster", "settings", "ingress_address=198.51.100.50")
     shop.holder()
 

@@ -163,4 +163,4 @@ async def test_backup_password_is_reported_as_exposed_by_a_compromised_node(api:
     await cube(api, SET_REPOSITORY)
     with Client([f"http://{api.address}"]) as client:
         lines = await asyncio.to_thread(exposed, client, api.cluster.node_id())
-    assert f"with these, a thief can read and delete all backups: {PASSWORD_SECRET}" in lines
+    assert f"secrets that let an attacker read and delete all backups: {PASSWORD_SECRET}" in lines

@@ -194,4 +194,4 @@ async def test_drain_command_waits_for_dns_and_warns_of_an_address_that_stays() 
         world.now_ms += 65_000
         assert (await cube(api, "node drain n2")).code == OK
         done = await cube(api, "node drain n3")
-        assert done.code == OK and "still lead to the address of n3: no other node" in done.err
+        assert done.code == OK and "still point to n3: no other node" in done.err

@@ -112,7 +112,7 @@ async def test_debug_bundle_contains_no_secrets(tmp_path: Path) -> None:
     assert b"cube_raft_term" in found["nodes/n1/metrics.txt"]
     assert json.loads(found["nodes/n1/host.json"]) == {"kernel": "6.1"}
     assert {"cluster/events.json", "cluster/secrets.json", "nodes/n1/raft.json"} <= set(found)
-    assert b"log and host of n2: node n2" in found["README.txt"]
+    assert b"log and host details of n2: node n2" in found["README.txt"]
 
 
 async def test_existing_bundle_file_is_reported_before_contacting_the_cluster(

@@ -34,7 +34,7 @@ async def test_events_command_prints_filtered_past_events_and_exits() -> None:
         [last] = (await cube(api, "events", "--tail", "1"))[1].splitlines()
         assert "two" in last
         code, out, err = await cube(api, "events", "--topic", "secret")
-        assert (code, out, "no such events; -f waits" in err) == (0, "", True)
+        assert (code, out, "no matching events; use -f" in err) == (0, "", True)
         raw = (await cube(api, "events", "-o", "json", "--topic", "job"))[1].splitlines()
         first = json.loads(raw[0])
         assert (first["event"], first["data"]["job"]) == ("job", "one")

@@ -162,7 +162,7 @@ async def test_every_view_of_a_lost_node_names_the_same_second(
     ("max_loss_ms", "voter", "who"),
     [
         (0, "n1", "Cube asks first"),
-        (90_000, "n1", "fails over by itself"),
+        (90_000, "n1", "fails over automatically"),
         (90_000, "n2", "no quorum, so no failover"),
     ],
 )

@@ -67,7 +67,7 @@ async def test_logs_of_a_specific_job_version_include_its_finished_tasks() -> No
         api.local_tasks.chunks = [LogChunk("stdout", b"a\n", START_MS)]
         assert len((await logs(api, "shop", "--version", "1")).splitlines()) == 2
         assert len((await logs(api, "shop.web.0", "--version", "v2")).splitlines()) == 1
-        assert "no tasks of shop v7 are kept" in await logs(api, "shop", "--version", "7", code=4)
+        assert "no stored tasks of shop v7" in await logs(api, "shop", "--version", "7", code=4)
         assert "'x' is not a version" in await logs(api, "shop", "--version", "x", code=2)
 
 
@@ -207,7 +207,7 @@ async def test_crash_of_a_forgotten_task_is_found_with_ps_and_logs() -> None:
         shown = await logs(api, "shop", "--failed")
         assert (shown.count("boom\n"), shown.count("ok\n")) == (10, 0)
         assert await logs(api, task.id, "--failed") == ""
-        assert "cannot be followed" in await logs(api, "shop", "--failed", "-f", code=2)
+        assert "cannot be used with --follow" in await logs(api, "shop", "--failed", "-f", code=2)
         listed = await command_line.cube(api, "ps", "shop", "--all")
         rows = [row.split() for row in listed.out.splitlines() if "exited with code 3" in row]
         assert [row[3] for row in rows] == ["1", "2", "3", "10"]

@@ -342,7 +342,7 @@ async def test_history_shows_operations_and_fails_when_the_password_is_wrong(sho
 
 async def test_drain_reports_a_failed_move_and_finishes_after_the_next_one(shop: Shop) -> None:
     world, n2 = shop.world, shop.world.state.node_names["n2"]
-    assert "2 volumes would move, which copies 2 GiB" in (await shop.run("plan drain n2")).out
+    assert "2 volumes would move, copying 2 GiB" in (await shop.run("plan drain n2")).out
     command = asyncio.create_task(shop.run("node drain n2 --yes"))
     await until(lambda: world.state.nodes[n2].drain_deadline_ms is not None or command.done())
     for attempt in ("first", "second"):

@@ -61,9 +61,9 @@ def _change_with_new_password(
 
 
 def _show(password: str) -> None:
-    note(f"generated the repository's password (secret {PASSWORD_SECRET}); it is shown only now:")
+    note(f"generated the repository's password (secret {PASSWORD_SECRET}); it is shown only once:")
     note(f"\n    {password}\n")
-    note("keep it outside this cluster: without it, no backup can be read if all hosts are lost")
+    note("store it outside this cluster: if all hosts are lost, you need it to read the backups")
     note("then: cube cluster settings volume_password_saved=on")
 
 
@@ -83,7 +83,7 @@ def password_consequences(client: Client, name: str) -> list[str]:
         return []
     return [
         f"the backups in {repository} can be read only with the repository's password",
-        "this does not change that password; restic key add gives the repository another one",
+        "this does not change the repository's password; to add another one, use restic key add",
     ]
 
 

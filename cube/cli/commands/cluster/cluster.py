@@ -44,7 +44,7 @@ def rotate_keys(settings: Settings) -> None:
     note(
         f"rolling out gossip key {changed.key}; the old key is removed once every live node has it"
     )
-    note("cube cluster rotate-ca replaces the key that secrets are encrypted with, and the CA")
+    note("to replace the CA and the key that encrypts secrets: cube cluster rotate-ca")
 
 
 @command("settings")
@@ -68,11 +68,11 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     CA certificate of a private authority (if empty, the hosts' trusted CAs are used). ingress_image
     is the image of the proxy that serves sites. ingress_trusted_proxies=NETWORK,... lists the load
     balancers that may report a client's address in X-Forwarded-For. ingress_address=ADDRESS is an
-    unused address of the hosts' LAN, which moves to another host when one fails (off removes it).
+    unused address on the hosts' LAN, which moves to another host when one fails (off removes it).
     dashboard_site=NAME serves the dashboard as a site (off removes it).
 
-    DNS: dns_provider=NAME and dns_zone=ZONE make the records of the sites in that zone follow the
-    nodes, using the credentials in the secret dns/credentials. NAME is rfc2136, one of
+    DNS: dns_provider=NAME and dns_zone=ZONE keep the records of the sites in that zone pointed at
+    the nodes, using the credentials in the secret dns/credentials. NAME is rfc2136, one of
     dns-lexicon's providers, or off. dns_ttl=DURATION is the TTL of the records.
 
     Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
@@ -108,12 +108,15 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         note("next: cube dns ls")
     if "ingress_trusted_proxies" in given and shown.ingress_trusted_proxies:
         note(
-            "warning: list only balancers that end TLS and set X-Forwarded-For; through one that "
-            "only passes TCP on, any visitor can claim any address and pass allow lists"
+            "warning: list only load balancers that terminate TLS and set X-Forwarded-For; "
+            "behind one that only forwards TCP, visitors can spoof their address and bypass allow lists"
         )
     if "ingress_address" in given and shown.ingress_address:
         if len(settings.client.nodes()) == 2:
-            note("warning: the address goes if two hosts lose their quorum; keepalived needs none")
+            note(
+                "warning: with two hosts, the floating address goes down if the quorum is lost; "
+                "keepalived works without a quorum"
+            )
         note("next: cube status    shows which node holds the address, or why none can")
 
 
@@ -208,7 +211,7 @@ def _read_ca(path: str) -> str:
         return Path(path).read_text()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise CommandError(USAGE, f"cannot read {path}: {why}", "", "a file in PEM") from None
+        raise CommandError(USAGE, f"cannot read {path}: {why}", "", "specify a PEM file") from None
 
 
 @command("new-secret")
@@ -216,7 +219,7 @@ def _read_ca(path: str) -> str:
 def new_secret(settings: Settings, file: str | None) -> None:
     """Generate a secret for [cluster] secret_file.
 
-    Copy the same file to every host that uses bootstrap_expect. It admits hosts for an hour.
+    Copy the same file to every host that uses bootstrap_expect. Hosts can join with it for an hour.
     """
     text = secrets.token_hex(SECRET_BYTES) + "\n"
     if file is None or file == "-":
@@ -228,14 +231,17 @@ def new_secret(settings: Settings, file: str | None) -> None:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise CommandError(
-            CONFLICT, f"{file} exists", "another host may already have it", "another file name"
+            CONFLICT,
+            f"{file} already exists",
+            "other hosts may already use this secret",
+            "choose another file name",
         ) from None
     except OSError as error:
         code = USAGE if isinstance(error, FileNotFoundError | NotADirectoryError) else FAILED
         raise CommandError(code, f"cannot write {file}: {error.strerror}") from None
     with open(fd, "w", encoding="ascii") as written:
         written.write(text)
-    note(f"created {file} (0600); copy it to every host and name it in [cluster] secret_file")
+    note(f"created {file} (0600); copy it to every host and set [cluster] secret_file to its path")
 
 
 for item in (cluster_settings, join_token, rotate_keys, rotate_ca, new_secret, recover, restore):

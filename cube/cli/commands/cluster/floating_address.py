@@ -21,7 +21,10 @@ def held_address(client: Client) -> str:
 
 def keep_or_restore(client: Client, address: str, previous: str) -> None:
     """Wait until a node holds `address`. If none can, restore `previous` and raise CommandError."""
-    deadline_s, why = time.monotonic() + TAKE_TIMEOUT_S, f"no node took it in {TAKE_TIMEOUT_S:g}s"
+    deadline_s, why = (
+        time.monotonic() + TAKE_TIMEOUT_S,
+        f"no node acquired the address within {TAKE_TIMEOUT_S:g}s",
+    )
     while time.monotonic() < deadline_s:
         if held_address(client) == address:
             return
@@ -32,7 +35,7 @@ def keep_or_restore(client: Client, address: str, previous: str) -> None:
     _ = client.change_settings({"ingress_address": previous})
     raise CommandError(
         CONFLICT,
-        f"cannot use the floating address {address}, so it is {previous} again",
+        f"cannot use the floating address {address}; reverted to {previous}",
         why=why,
-        hint="choose an unused address of the hosts' LAN",
+        hint="choose an unused address on the hosts' LAN",
     )

@@ -20,14 +20,14 @@ USES_DIGITS_MAX = 5
     metavar="TIME|never",
     default="1h",
     show_default=True,
-    help="How long it is valid.",
+    help="How long the token is valid.",
 )
 @click.option(
     "--uses",
     metavar="N|any",
     default="1",
     show_default=True,
-    help="Number of nodes that can join with it.",
+    help="Number of nodes that can join with the token.",
 )
 @click.option("--description", default="", help="Description, shown in lists.")
 @click.option("--rotate", is_flag=True, help="Remove all older join tokens.")
@@ -55,15 +55,15 @@ def join_token(
         note("this cluster runs with --insecure and needs no token")
         return
     out(join_command(where, created.token, is_service=True))
-    note("run this as root of the next host; without systemd, without `install`")
+    note("run this as root on the new host; omit `install` if the host does not use systemd")
     note(
-        f"or: sudo cube agent install --join {where}    and paste the token, CUBE-1-…, when it asks"
+        f"or: sudo cube agent install --join {where}    and paste the token (CUBE-1-…) when prompted"
     )
     uses_text = {None: "for any number of nodes", 1: "for one node"}.get(
         created.uses, f"for {created.uses} nodes"
     )
     until = f"until {created.expires_at}" if created.expires_at else "until it is removed"
-    note(f"join token {created.id}, {uses_text}, {until}; it is not shown again")
+    note(f"join token {created.id}, {uses_text}, {until}; it will not be shown again")
     if created.join and is_loopback(split_address(created.join)[0]):
         note(f"other hosts cannot reach {created.join}; restart its agent with --advertise ADDRESS")
 

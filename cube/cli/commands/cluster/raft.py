@@ -45,8 +45,8 @@ def raft_members(settings: Settings) -> None:
         ]
         for member in members
     ]
-    table(["ID", "NODE", "ADDRESS", "ROLE", "LOG", "ANSWERED"], rows)
-    note(f"term {view.term}, commit {view.commit_index}, applied here {view.applied_index}")
+    table(["ID", "NODE", "ADDRESS", "ROLE", "LOG", "LAST CONTACT"], rows)
+    note(f"term {view.term}, commit {view.commit_index}, applied on this node {view.applied_index}")
     if view.leader is None:
         note("this node has no contact with a leader. next: cube status")
 
@@ -55,7 +55,7 @@ def _caught_up(member: RaftMemberView) -> str:
     if member.lag is None:
         return "unknown"
     if member.lag == 0:
-        return "all of it"
+        return "up to date"
     entries = "entry" if member.lag == 1 else "entries"
     return f"{member.lag} {entries} behind" + ("" if member.caught_up else ", catching up")
 

@@ -56,7 +56,7 @@ def save(settings: Settings, file: str, yes: bool) -> None:
     """
     path = Path(file)
     if path.is_dir():
-        raise CommandError(USAGE, f"{file} is a directory; name a file in it")
+        raise CommandError(USAGE, f"{file} is a directory; specify a file")
     if os.path.lexists(path):
         confirm(f"overwrite {file}", yes=yes, hint=f"cube raft snapshot save {file} --yes")
     partial = path.with_name(f".{path.name}.{secrets.token_hex(8)}.partial")
@@ -80,7 +80,8 @@ def save(settings: Settings, file: str, yes: bool) -> None:
             partial.unlink(missing_ok=True)
     _print(settings, header)
     note(
-        "keep with it, but elsewhere: keys.json of any node's data directory (it opens the secrets)"
+        "also copy keys.json from any node's data directory and store it separately; it "
+        "decrypts the secrets"
     )
     note(f"next: cube raft snapshot inspect {file}")
 
@@ -126,13 +127,13 @@ def _sync_directory(path: Path) -> None:
 
 @command("inspect")
 @click.argument("file", metavar="FILE")
-@click.option("--keys", metavar="KEYS", help="keys.json of a node, to check the signature with.")
+@click.option("--keys", metavar="KEYS", help="Verify the signature with a node's keys.json.")
 def inspect(settings: Settings, file: str, keys: str | None) -> None:
     """Show what a snapshot contains, and check that it is complete. Works without an agent."""
     from cube.cluster.adapters.backup_files import open_regular, read_head, read_state
 
     if Path(file).is_dir():
-        raise CommandError(USAGE, f"{file} is a directory; name a file in it")
+        raise CommandError(USAGE, f"{file} is a directory; specify a file")
     node_keys = _keys_in(Path(keys)) if keys else None
     try:
         with open_regular(file) as saved:
@@ -142,18 +143,21 @@ def inspect(settings: Settings, file: str, keys: str | None) -> None:
             for _ in read_state(saved, header):
                 pass
     except FileNotFoundError:
-        raise CommandError(NOT_FOUND, f"there is no file {file}") from None
+        raise CommandError(NOT_FOUND, f"no such file: {file}") from None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
     except BadPacket as error:
         raise CommandError(FAILED, f"{file}: {error}") from None
     _print(settings, header)
     if node_keys is not None:
-        note("its signature is valid")
+        note("the signature is valid")
     elif header.mac:
-        note(f"its signature was not checked: cube raft snapshot inspect {file} --keys KEYS.JSON")
+        note(
+            f"the signature was not checked; to check it: cube raft snapshot inspect {file} "
+            "--keys KEYS.JSON"
+        )
     else:
-        note("it is not signed, so this release cannot restore it; Cube 0.3.0 can")
+        note("the snapshot is not signed, so this release cannot restore it; Cube 0.3.0 can")
 
 
 def _print(settings: Settings, header: SavedHeader) -> None:
@@ -183,31 +187,38 @@ def _time(at_ms: int) -> str:
 @click.option(
     "--password-file",
     metavar="FILE",
-    help="The repository's password (default: RESTIC_PASSWORD_FILE or RESTIC_PASSWORD).",
+    help="File with the repository's password (default: RESTIC_PASSWORD_FILE or RESTIC_PASSWORD).",
 )
 @click.option(
     "--credentials-file",
     metavar="FILE",
-    help="Lines of KEY=VALUE for the repository (default: variables such as AWS_ACCESS_KEY_ID).",
+    help="File with the repository's credentials as KEY=VALUE lines (default: variables such as "
+    "AWS_ACCESS_KEY_ID).",
 )
-@click.option("--snapshot", metavar="ID", help="The repository's snapshot (default: the newest).")
+@click.option(
+    "--snapshot",
+    metavar="ID",
+    help="Snapshot to restore from the repository (default: the newest).",
+)
 @click.option(
     "--data-dir",
     metavar="DIR",
     required=True,
-    help="An empty directory; its agent must be stopped.",
+    help="Empty directory to restore into; no agent may be using it.",
 )
 @click.option(
-    "--keys", metavar="KEYS", help="keys.json of a node of the cluster (default: the one in DIR)."
+    "--keys",
+    metavar="KEYS",
+    help="keys.json from one of the cluster's nodes (default: the one in DIR).",
 )
 @click.option("--force", is_flag=True, help="Move the contents of DIR aside.")
 # Nothing is asked any more, but scripts written for 0.3.0 may pass this.
 @click.option("-y", "--yes", is_flag=True, hidden=True, expose_value=False)
-@click.option("--insecure", is_flag=True, help="As for the agent that will start in DIR.")
-@click.option("--config", metavar="FILE", help="As for the agent that will start in DIR.")
-@click.option("--bind", metavar="A", help="As for the agent that will start in DIR.")
-@click.option("--advertise", metavar="A", help="As for the agent that will start in DIR.")
-@click.option("--raft", type=int, metavar="P", help="As for the agent that will start in DIR.")
+@click.option("--insecure", is_flag=True, help="Same as for the agent that will use DIR.")
+@click.option("--config", metavar="FILE", help="Same as for the agent that will use DIR.")
+@click.option("--bind", metavar="ADDRESS", help="Same as for the agent that will use DIR.")
+@click.option("--advertise", metavar="ADDRESS", help="Same as for the agent that will use DIR.")
+@click.option("--raft", type=int, metavar="PORT", help="Same as for the agent that will use DIR.")
 def restore(
     settings: Settings,
     file: str | None,
@@ -258,19 +269,22 @@ def restore(
     note(f"next: {start_command(data_dir, given)}")
     steps = [] if file else restore_repository.volume_steps(saved.state, options["repository"])
     if steps:
-        note("tasks with volumes wait for their data; join the other hosts, and then run:")
+        note("tasks with volumes are waiting for their data; join the other hosts, and then run:")
         note("\n".join(f"  {clean(step)}" for step in steps))
     if provider := clean(saved.state.settings.ingress.dns.provider):
-        note("the DNS provider is off, so that a drill changes no records")
-        note(f"if this is not a drill, turn it on: cube cluster settings dns_provider={provider}")
+        note("the DNS provider is disabled so that a test restore does not change any records")
+        note(f"if this is not a test, enable it: cube cluster settings dns_provider={provider}")
     if address := clean(saved.state.settings.ingress.address):
-        note("the floating address is off, so that a drill does not take it from the real cluster")
-        note(f"if this is not a drill, turn it on: cube cluster settings ingress_address={address}")
+        note(
+            "the floating address is disabled so that a test restore does not take it from "
+            "the live cluster"
+        )
+        note(f"if this is not a test, enable it: cube cluster settings ingress_address={address}")
     if saved.state.settings.volumes.repository:
-        note("backups are paused, so that a drill writes nothing to the repository")
-        note("if this is not a drill, resume them: cube cluster settings volume_backups=on")
+        note("backups are paused so that a test restore does not write to the repository")
+        note("if this is not a test, resume them: cube cluster settings volume_backups=on")
         if saved.state.level < SINCE["VolumeSettings.is_read_only"]:
-            note("pausing them enabled this release's features, so older releases cannot join")
+            note("pausing backups enabled this release's features, so older releases cannot join")
 
 
 def _spelled(options: dict[str, Any], *names: str) -> str:
@@ -286,16 +300,18 @@ def _check_source(file: str | None, options: dict[str, Any]) -> None:
     if bool(file) == bool(options["repository"]):
         raise CommandError(
             USAGE,
-            "name either a backup or a repository",
+            "specify either a backup or a repository",
             hint="cube cluster restore --repository ADDRESS --data-dir DIR\n"
             "cube cluster restore BACKUPS --keys KEYS.JSON --data-dir DIR",
         )
     if file and _spelled(options, "password_file", "credentials_file", "snapshot"):
         raise CommandError(
-            USAGE, "--password-file, --credentials-file and --snapshot need --repository"
+            USAGE, "--password-file, --credentials-file and --snapshot require --repository"
         )
     if not file and options["keys"]:
-        raise CommandError(USAGE, "the repository has the keys; leave out --keys")
+        raise CommandError(
+            USAGE, "--keys cannot be used with --repository, which already contains the keys"
+        )
 
 
 def _restore_from_repository(
@@ -324,7 +340,7 @@ def _report(
 ) -> None:
     _print(settings, saved.header)
     if aside is not None:
-        note(f"what was in {data_dir}: {aside}")
+        note(f"moved the previous contents of {data_dir} to {aside}")
     note(
         f"restored: {data_dir} belongs to a new node at Raft address {raft_address}, the only voter"
     )
@@ -337,8 +353,8 @@ def _report(
         "in that case run cube cluster rotate-ca --revoke-tokens before other hosts can connect"
     )
     note(
-        "Never start nodes of the old cluster again with their old data: they would be a second"
-        " cluster\nwith the same jobs. Delete their data directories first."
+        "Never restart nodes of the old cluster with their old data: they would form a second "
+        "cluster\nwith the same jobs. Delete their data directories first."
     )
 
 
@@ -347,7 +363,9 @@ def _report_lost_volumes(saved: Saved) -> None:
 
     if volumes := all_volumes(saved.state):
         shown = listed(sorted({volume.name for volume in volumes}), VOLUMES_SHOWN_MAX)
-        note(f"a snapshot has no volumes, so the tasks that use {shown} wait")
+        note(
+            f"snapshots do not include volumes, so the tasks that use {shown} are waiting for their data"
+        )
         note("once a node has the data: cube volume recover VOLUME --node NODE")
 
 
@@ -357,7 +375,7 @@ def _warn_of_loopback(raft_address: str, data_dir: str) -> None:
     from cube.agent.addresses import SystemHost
 
     note(
-        f"warning: other hosts cannot reach {raft_address}, so none can join. For several hosts:\n"
+        f"warning: other hosts cannot reach {raft_address}, so they cannot join. To allow other hosts:\n"
         f"  cube agent --data-dir {data_dir} --advertise {SystemHost().address() or 'ADDRESS'}"
     )
 
@@ -370,8 +388,8 @@ def _read_keys(keys: str | None, data_dir: str, again: str) -> NodeKeys:
     except NoKeys:
         raise CommandError(
             USAGE,
-            "the keys of the cluster are needed to restore its state",
-            "it is signed, and its secrets are encrypted, with a key that is in keys.json of every "
+            "the cluster's keys are required to restore its state",
+            "the key that signs the state and encrypts its secrets is in keys.json in each "
             "node's data directory",
             f"{again} --keys KEYS.JSON",
         ) from None
@@ -386,7 +404,7 @@ def _keys_in(path: Path) -> NodeKeys:
     try:
         return read_keys(path)
     except FileNotFoundError:
-        raise CommandError(NOT_FOUND, f"there is no file {path}") from None
+        raise CommandError(NOT_FOUND, f"no such file: {path}") from None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {path}: {error.strerror}") from None
     except BadPacket as error:
@@ -405,18 +423,18 @@ def _read(file: str, keys: NodeKeys) -> Saved:
         if saved is None:
             raise CommandError(
                 NOT_FOUND,
-                f"there is no whole backup in {file} that is signed with these keys",
-                hint="use the keys.json of that time",
+                f"{file} contains no complete backup that is signed with these keys",
+                hint="use the keys.json that was current when the backup was made",
             )
         return saved
     except ManyClusters:
         raise CommandError(
             USAGE,
-            f"{file} has backups of several clusters",
-            hint="name a file: cube raft snapshot inspect FILE shows its cluster",
+            f"{file} contains backups of several clusters",
+            hint="specify one file; to see which cluster it belongs to: cube raft snapshot inspect FILE",
         ) from None
     except FileNotFoundError:
-        raise CommandError(NOT_FOUND, f"there is no file {file}") from None
+        raise CommandError(NOT_FOUND, f"no such file: {file}") from None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
     except BadPacket as error:
@@ -464,19 +482,19 @@ def _restore(
         raise CommandError(
             CONFLICT,
             f"{data_dir} is not empty",
-            hint=f"{again} --force    (moves aside what is there)",
+            hint=f"{again} --force    (moves the existing contents aside)",
         ) from None
     except Unavailable as error:
         raise CommandError(CONFLICT, str(error)) from None
     except BadPacket as error:
         raise CommandError(FAILED, str(error)) from None
     except FileNotFoundError as error:
-        raise CommandError(NOT_FOUND, f"there is no file {error.filename}") from None
+        raise CommandError(NOT_FOUND, f"no such file: {error.filename}") from None
     except OSError as error:
         raise CommandError(
             FAILED,
-            f"cannot write in {data_dir}: {error.strerror or error}",
-            "no agent starts in it as it is now",
+            f"cannot write to {data_dir}: {error.strerror or error}",
+            "an agent cannot start from the directory in its current state",
             f"{again}    (the same command)",
         ) from None
 

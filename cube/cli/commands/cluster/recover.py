@@ -31,12 +31,12 @@ UNPROVED_SHOWN = 10
     "--data-dir",
     metavar="DIR",
     required=True,
-    help="Data directory of the survivor; its agent must be stopped.",
+    help="Data directory of the surviving node; its agent must be stopped.",
 )
 @click.option(
     "--advertise",
-    metavar="A",
-    help="New address of the survivor, if it has moved.",
+    metavar="ADDRESS",
+    help="New address of the surviving node, if it has changed.",
 )
 @yes_option
 def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool) -> None:
@@ -81,12 +81,13 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
         recovery.close()
     if settings.output == "json":
         raw(msgspec.json.encode({**msgspec.to_builtins(findings), "copy": str(copy)}))
-    note(f"recovered: {findings.node or findings.raft_address} is the only voter now")
+    note(f"recovered: {findings.node or findings.raft_address} is now the only voter")
     if not findings.is_begun:
-        note(f"the log as it was: {copy}")
+        note(f"saved a copy of the original log: {copy}")
     note(
         f"next: {next_start}    (with its other options, if it is not a service)\n"
-        "then, on each other host: delete its data directory, and cube agent --join this node"
+        "then, on each other host: delete its data directory and run cube agent --join with "
+        "this node's address"
     )
 
 
@@ -109,9 +110,9 @@ def _writing(data_dir: str) -> Iterator[None]:
     except OSError as error:
         raise CommandError(
             FAILED,
-            f"cannot write in {data_dir}: {error.strerror or error}",
-            "the log may be as it was, or be recovered at the next start of the agent",
-            "make room, or mend the disk, and run this command again",
+            f"cannot write to {data_dir}: {error.strerror or error}",
+            "either the log is unchanged, or the recovery will finish when the agent next starts",
+            "free up space or repair the disk, then run this command again",
         ) from None
     except (BadPacket, Unavailable) as error:
         raise CommandError(FAILED, str(error)) from None
@@ -125,12 +126,12 @@ def _open(data_dir: Path) -> Recovery:
     except NoDataDirectory:
         raise CommandError(
             NOT_FOUND,
-            f"{data_dir} is not the data directory of a cluster's node",
-            hint="the directory that `cube agent` was given with --data-dir",
+            f"{data_dir} is not the data directory of a cluster node",
+            hint="use the same --data-dir as for `cube agent`",
         ) from None
     except Unavailable as error:
         raise CommandError(
-            CONFLICT, str(error), hint="end that agent first; its tasks go on"
+            CONFLICT, str(error), hint="stop that agent first; its tasks keep running"
         ) from None
     except BadPacket as error:
         raise CommandError(FAILED, str(error)) from None
@@ -145,7 +146,7 @@ def _show(findings: Findings) -> None:
     out(f"cluster    {findings.cluster_name}  {findings.cluster_id}")
     out(
         f"survivor   {here}  {findings.raft_address}"
-        + ("" if findings.was_voter else "  (no vote)")
+        + ("" if findings.was_voter else "  (not a voter)")
     )
     out(f"voters     {', '.join(findings.voters)}")
     out(
@@ -155,32 +156,34 @@ def _show(findings: Findings) -> None:
     out(
         f"           {plural(len(findings.jobs), 'job')}: {', '.join(findings.jobs) or '–'}\n"
         f"           {plural(findings.tasks_here, 'task')} on {here}, untouched;"
-        f" {findings.tasks_elsewhere} on other nodes, which are rescheduled"
+        f" {findings.tasks_elsewhere} on other nodes will be rescheduled"
     )
     out(
-        f"proved     up to entry {findings.commit_index}, as last noted on this disk"
-        " (up to a second before its end)"
+        f"committed  up to entry {findings.commit_index}, as last recorded on this disk (up to a "
+        "second before the agent stopped)"
     )
     out(
-        f"unproved   {_entries(len(findings.unproved))} behind that: kept, and committed from now on"
+        f"uncertain  {_entries(len(findings.unproved))} after that, which will be kept and committed"
     )
     for entry in findings.unproved[:UNPROVED_SHOWN]:
         out(f"           {entry.index} (term {entry.term})  {clean(entry.what)}")
     if len(findings.unproved) > UNPROVED_SHOWN:
         out(f"           … and {len(findings.unproved) - UNPROVED_SHOWN} more")
     if findings.torn_bytes:
-        out(f"torn       {findings.torn_bytes} bytes that were being written, and told to nobody")
+        out(
+            f"torn       {findings.torn_bytes} bytes that were partly written and never acknowledged"
+        )
     out(
-        "lost       what the others had committed and had not yet sent here: nobody can tell from here"
+        "lost       unknown: any entries that the other nodes committed but had not sent to this node"
     )
     out(f"removed    {', '.join(others) or '–'}")
     if left_voters and not findings.is_begun:
         out(
-            f"\nNever start {', '.join(left_voters)} again with the old data: together they are a"
-            " majority of\nthe old voters, and would go on as a second cluster with the same jobs."
-            " Delete their data\ndirectories first. One of them alone does nothing: it is told that"
-            " it was removed.\nIf another survivor has a later entry than this one, recover that one"
-            " instead, and no two."
+            f"\nNever start {', '.join(left_voters)} again with the old data: together they are "
+            "a majority of\nthe old voters, and would form a second cluster with the same jobs. "
+            "Delete their data\ndirectories first. A single old node is harmless: it is told "
+            "that it was removed.\nIf another surviving node has a later entry, recover that "
+            "node instead. Never recover both."
         )
 
 

@@ -38,7 +38,7 @@ def read_login(
     if "@" in address and not address.startswith("sftp:"):
         raise CommandError(
             USAGE,
-            "--repository must not contain a login",
+            "--repository must not contain credentials",
             hint="put RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD in a --credentials-file",
         )
     if problem := address_error(address):
@@ -48,8 +48,8 @@ def read_login(
     if not password.strip():
         raise CommandError(
             USAGE,
-            "the repository's password is needed",
-            "it was the secret backup/password of the cluster",
+            "the repository's password is required",
+            "the cluster stored it as the secret backup/password",
             "add --password-file FILE, or set RESTIC_PASSWORD",
         )
     credentials = os.fsencode(
@@ -82,13 +82,16 @@ def explained(what: str, again: str) -> Iterator[None]:
         why = describe_failure(error.failure, OperationKind.RESTORE, "", "this host").why
         check = "check the address and the credentials"
         if error.failure.code is FailureCode.WRONG_PASSWORD:
-            why, check = "the password does not open the repository", "check the password"
+            why, check = "wrong password for the repository", "check the password"
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
             check = "install what is missing, and check that Docker is running"
         raise CommandError(FAILED, what, clean(why), f"{check}, then: {again}") from None
     except BadPacket as error:
         raise CommandError(
-            FAILED, what, str(error), "choose another with --snapshot; restic snapshots lists them"
+            FAILED,
+            what,
+            str(error),
+            "choose another snapshot with --snapshot; to list them, run restic snapshots",
         ) from None
     except OSError as error:
         raise CommandError(FAILED, what, str(error), again) from None
@@ -105,8 +108,9 @@ def choose_state(repository: OfflineRepository, prefix: str, again: str) -> Clus
     if not found:
         raise CommandError(
             NOT_FOUND,
-            "the repository has no saved cluster" + (f" with the id {prefix}" if prefix else ""),
-            hint="check the address; in restic snapshots, a saved cluster has the tag cluster-state",
+            "the repository contains no cluster backup"
+            + (f" with the id {prefix}" if prefix else ""),
+            hint="check the address; restic snapshots lists cluster backups with the tag cluster-state",
         )
     if len(found) == 1:
         return found[0]
@@ -116,7 +120,9 @@ def choose_state(repository: OfflineRepository, prefix: str, again: str) -> Clus
         f"{datetime.datetime.fromtimestamp(snapshot.at_ms / 1000, datetime.UTC):%Y-%m-%d %H:%M} UTC)"
         for snapshot in found
     ]
-    raise CommandError(USAGE, "the repository holds several clusters", hint="\n".join(choices))
+    raise CommandError(
+        USAGE, "the repository contains backups of several clusters", hint="\n".join(choices)
+    )
 
 
 def restore_images(
@@ -130,10 +136,12 @@ def restore_images(
     if not state.repositories:
         return
     note("downloading the images")
-    with explained("the cluster is restored, but its images are not", f"{again} --force"):
+    with explained("restored the cluster, but could not restore its images", f"{again} --force"):
         missing = repository.download_images(snapshot, state, Path(data_dir))
     for name, count in sorted(Counter(missing).items()):
-        note(f"warning: the repository lacks {plural(count, 'image')} of {name}; push it again")
+        note(
+            f"warning: the repository is missing {plural(count, 'image')} of {name}; push it again"
+        )
 
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:

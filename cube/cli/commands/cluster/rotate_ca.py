@@ -27,23 +27,23 @@ UNRESPONSIVE_TIMEOUT_S = 60.0
 REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes each stage of the rotation within this time
 ROTATE_COMMAND = "cube cluster rotate-ca"
 THEFT_COMMAND = f"{ROTATE_COMMAND} --revoke-tokens"
-REPLACED_AGAIN = "the thief may have had those new keys, so they are replaced as well"
+REPLACED_AGAIN = "the attacker may have obtained those new keys, so they are being replaced as well"
 
 _DONE = {
-    "spread": "every node has the new keys, and trusts both CAs",
-    "reseal": "all secrets are encrypted with the new key; no job has a new version by it",
-    "certify": "every node shows a certificate of the new CA",
+    "spread": "every node has the new keys and trusts both CAs",
+    "reseal": "all secrets are encrypted with the new key; no job was redeployed",
+    "certify": "every node presents a certificate from the new CA",
 }
 _PHASES = tuple(_DONE)
 
 
 @command("rotate-ca")
-@click.option("--reason", default="", help="Reason, shown to others.")
+@click.option("--reason", default="", help="Reason for the rotation, shown to other users.")
 @click.option(
     "--revoke-tokens",
     "revoke",
     is_flag=True,
-    help="After a theft: also replace all API tokens and the certificates that Cube ordered.",
+    help="After a theft: also replace all API tokens and the certificates that Cube obtained.",
 )
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
@@ -61,7 +61,7 @@ def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: 
         return
     if not yes and not settings.client.ca().phase:
         names = ", ".join(node.name for node in settings.client.nodes())
-        confirm(f"replace the CA{settings.at_cluster}, and give the new keys to {names}", yes=yes)
+        confirm(f"replace the CA{settings.at_cluster} and send the new keys to {names}", yes=yes)
     rotate(settings, reason, detach=detach)
 
 
@@ -87,15 +87,17 @@ def rotate(
         list_recent_nodes(settings.client)
     print_json_result(settings, status)
     if status.begun:
-        note("replacing the cluster's CA; all tasks run on")
-        note(f"the new keys go to {', '.join(map(clean, status.nodes))}")
-        note("join tokens made before are invalid now")
+        note("replacing the cluster's CA; all tasks keep running")
+        note(f"sending the new keys to {', '.join(map(clean, status.nodes))}")
+        note("existing join tokens are no longer valid")
     else:
         by = f" by {clean(status.actor)}" if status.actor else ""
         why = f" ({clean(status.reason)})" if status.reason else ""
-        note(f"the cluster's CA is already being replaced, begun at {status.begun_at}{by}{why}")
+        note(f"the cluster's CA is already being replaced, started at {status.begun_at}{by}{why}")
         if status.repeats:
-            note("a thief may have its new keys too, so another rotation follows automatically")
+            note(
+                "an attacker may have the new keys too, so another rotation will follow automatically"
+            )
         else:
             note(
                 "a node removed since then may have the new keys: run the command again afterwards"
@@ -109,11 +111,11 @@ def rotate(
     except KeyboardInterrupt:
         note(f"\nthe rotation continues. next: {resume}")
         raise click.exceptions.Exit(INTERRUPTED) from None
-    note("replaced the CA; the old one, and the old cluster key, are no longer valid")
+    note("replaced the CA; the old CA and the old cluster key are no longer valid")
     note(
         "if you keep a copy of keys.json for backups, copy it again; older backups need the old copy"
     )
-    note("users elsewhere need a new copy of ca.crt, from the data directory of any node")
+    note("users on other machines need the new ca.crt from any node's data directory")
     if keep is not None:
         settings.client.revoke_tokens(keep)
     else:
@@ -175,7 +177,7 @@ class RotationWatch:
                 if time.monotonic() - last_response > UNRESPONSIVE_TIMEOUT_S:
                     raise
             if self._status.phase and self._status.id != self._id:
-                lost = "the new keys were lost with the node that had them; continuing with others"
+                lost = "the new keys were lost with the node that had them; continuing with a fresh set"
                 note(REPLACED_AGAIN if repeats else lost)
                 self._id, self._phase = self._status.id, _PHASES[0]
                 self._settings.follow_ca()
@@ -194,7 +196,9 @@ class RotationWatch:
         names = ", ".join(f"{clean(node.name)} ({node.status})" for node in status.waiting)
         message = f"waiting for {names}" if names else ""
         if not names and status.secrets:
-            message = f"{plural(status.secrets, 'value')} of secrets still to be encrypted with the new key"
+            message = (
+                f"{plural(status.secrets, 'secret value')} still to be encrypted with the new key"
+            )
         if not message or message == self._waiting:
             return
         self._waiting = message

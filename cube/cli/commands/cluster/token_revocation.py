@@ -43,7 +43,10 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
         note(
             f"removed the tokens that Cube wrote to {OPERATOR_TOKEN_FILE} files; others stay valid"
         )
-        note("check cube token ls: the node could create tokens, and recompute those of Cube 0.2.0")
+        note(
+            "check cube token ls: the node could have created tokens, or derived those "
+            "issued by Cube 0.2.0"
+        )
     else:
         note("removed all other API tokens; create new ones with cube token create")
     return keep
@@ -58,7 +61,7 @@ def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> s
     if source is not None and _save(Path(source).resolve(), created.token, stolen_node_id):
         note(f"saved your new API token in {source}")
     else:
-        note("your new API token, which is not shown again:")
+        note("your new API token (it will not be shown again):")
         print_json_result(settings, created)
         if settings.output != "json":
             out(created.token)
@@ -109,6 +112,4 @@ def list_recent_nodes(client: Client) -> None:
     note(f"nodes that joined in the last {RECENT.days} days:" + ("" if recent else " none"))
     for node in recent:
         note(clean(f"  {node.name} at {node.http_address}, {age(node.joined_at)} ago"))
-    note(
-        "every node gets the new keys; for a node that you do not know: cube node rm --compromised"
-    )
+    note("every node gets the new keys; if you do not recognize one: cube node rm --compromised")

@@ -131,7 +131,7 @@ def wait(
         except ClientError as error:
             if isinstance(error, ApiProblem) and error.status in (401, 403):
                 raise
-            found = [f"the cluster does not respond: {error}"]
+            found = [f"the cluster is not responding: {error}"]
         if found:
             faulty_at = time.monotonic()
             if faulty_at - started_at > timeout_s:

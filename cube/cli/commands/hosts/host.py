@@ -15,7 +15,7 @@ _program_option = click.option(
     "--program",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Executable to install (default: one built from this Cube).",
+    help="Executable to install (default: one built from this installation).",
 )
 
 
@@ -23,7 +23,7 @@ _program_option = click.option(
 def host() -> None:
     """Set up, upgrade and reboot hosts over SSH.
 
-    Cube runs your ssh, with its keys and configuration. Connect as root, or as a user who may run
+    Cube uses your ssh client, keys and configuration. Connect as root, or as a user who may run
     sudo without a password.
     """
 
@@ -33,18 +33,18 @@ def host() -> None:
 @click.option(
     "--network",
     metavar="CIDR",
-    help="Private network or VPN over which the nodes talk, such as 10.0.0.0/24.",
+    help="Private network or VPN for traffic between nodes, such as 10.0.0.0/24.",
 )
 @_program_option
 @yes_option
 def host_add(
     settings: Settings, hosts: tuple[str, ...], network: str | None, program: Path | None, yes: bool
 ) -> None:
-    """Install Cube on hosts, make them a cluster, and log in.
+    """Install Cube on hosts, join them into a cluster, and log in.
 
     The hosts join the cluster that you are logged in to. If there is none, or if --context is a new
     name, they form a new cluster. The command first checks the hosts and their firewalls, shows
-    what it will install, and asks. It is safe to run again.
+    what it will install, and asks for confirmation. It is safe to run again.
     """
     from cube.cli.commands.hosts.adding import add
     from cube.cli.commands.hosts.rolling import destination_of
@@ -52,7 +52,7 @@ def host_add(
     try:
         parsed = None if network is None else ipaddress.IPv4Network(network, strict=False)
     except ValueError:
-        what = f"--network: {network!r} is not a range of IPv4 addresses"
+        what = f"--network: {network!r} is not a valid IPv4 network"
         raise CommandError(USAGE, what, hint="--network 10.0.0.0/24") from None
     add(settings, list(map(destination_of, hosts)), program, parsed, yes=yes)
 
@@ -67,7 +67,8 @@ def host_upgrade(
     """Install this release of Cube on all nodes, or on those named, one at a time.
 
     Tasks keep running. The command waits until the cluster is healthy after each node, and stops at
-    the first failure. If the new agent does not start, its node returns to the old release.
+    the first failure. If the new agent does not start, the node is rolled back to the previous
+    release.
     """
     from cube.cli.commands.hosts.upgrading import upgrade
 

@@ -38,7 +38,9 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
     seen: dict[object, Host] = {}
     for host in hosts:
         if (other := seen.setdefault((host.machine_id, host.boot), host)) is not host:
-            yield CommandError(USAGE, f"{other} and {host} are the same host", hint="name it once")
+            yield CommandError(
+                USAGE, f"{other} and {host} are the same host", hint="specify each host only once"
+            )
         elif host.member is None:
             yield from _problems_of_new_host(host, is_founder=not cluster_id and host is hosts[0])
         elif host.member.cluster_id != cluster_id:
@@ -47,11 +49,13 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
                 f"{host} is a node of another cluster",
                 f"it has the data of cluster {host.member.cluster_name} ({host.member.cluster_id})",
                 f"cube login {host.destination.url}    to work with that cluster\n"
-                f"{_WIPE}    on the host, if nobody needs that cluster",
+                f"{_WIPE}    on the host, if that cluster is no longer needed",
             )
         elif (other := seen.setdefault(host.member.node_id, host)) is not host:
-            hint = f"{_WIPE}    on the copy"
-            yield CommandError(CONFLICT, f"{other} and {host} are copies of one node", hint=hint)
+            hint = f"{_WIPE}    on the clone"
+            yield CommandError(
+                CONFLICT, f"{other} and {host} are clones of the same node", hint=hint
+            )
         try:
             missing_packages(host)
         except CommandError as error:
@@ -66,29 +70,31 @@ def former_nodes(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[C
             yield CommandError(
                 CONFLICT,
                 f"{host} has the data of a node that is not in this cluster",
-                "a node that was removed cannot return, but its host can join as a new node",
-                f"{_WIPE}    on the host; then the same command",
+                "a node that was removed cannot rejoin, but its host can join as a new node",
+                f"{_WIPE}    on the host, then run this command again",
             )
         for node in nodes if host.member is None else ():
             if node.status != "ready" and node.hosts & {host.dialled, *host.own[:1]}:
                 yield CommandError(
                     CONFLICT,
                     f"{host} has the address of node {node.name}, but not its data",
-                    "a reinstalled host joins as a new node, once the old one is removed",
-                    f"cube node rm {node.name}    lists the volumes at stake, and asks",
+                    "a reinstalled host joins as a new node after the old node is removed",
+                    f"cube node rm {node.name}    lists the affected volumes and asks for confirmation",
                 )
 
 
 def _problems_of_new_host(host: Host, *, is_founder: bool) -> Iterator[CommandError]:
     busy = [port for port in cluster_ports(host) if port in host.busy_ports]
     if busy and not host.runs_agent:
-        hint = "ss -lntup    on that host names the program; stop it"
-        yield CommandError(CONFLICT, f"another program uses {describe(busy)} on {host}", hint=hint)
+        hint = "ss -lntup    on that host to find the program, then stop it"
+        yield CommandError(
+            CONFLICT, f"another program is using {describe(busy)} on {host}", hint=hint
+        )
     if is_founder and (peers := host.setting("cluster", "join")):
         yield CommandError(
             CONFLICT,
             f"{host} is configured to join the cluster at {peers[0]}",
-            hint="name a host of that cluster first, or remove `join` from /etc/cube/cube.toml",
+            hint="list a host of that cluster first, or remove `join` from /etc/cube/cube.toml",
         )
 
 
@@ -105,7 +111,11 @@ def candidates(host: Host, network: ipaddress.IPv4Network | None) -> list[str]:
     if not any(found):
         what = f"{host} has no address in {network}" if network else f"{host} has no IPv4 address"
         why = f"its addresses are {listed(host.own, NAMED_MAX)}" if host.own else ""
-        hint = "another --network" if network else "cube agent install --advertise ADDRESS    there"
+        hint = (
+            "choose another --network"
+            if network
+            else "cube agent install --advertise ADDRESS    on that host"
+        )
         raise CommandError(USAGE, what, why, hint)
     return list(dict.fromkeys(filter(None, found)))
 
@@ -146,7 +156,7 @@ def firewall_problem(hosts: Sequence[Host], blocked: Sequence[Route]) -> Command
         routes = [route for route in blocked if route.address == address]
         ports = sorted({(route.protocol, route.port) for route in routes})
         sources = listed(list(dict.fromkeys(str(route.source) for route in routes)), NAMED_MAX)
-        why.append(f"{address} does not receive {describe(ports)} from {sources}")
+        why.append(f"{address} is not reachable on {describe(ports)} from {sources}")
         host = next((one for one in hosts if one.destination == routes[0].listener), None)
         rules = [f"{port}/{protocol}" for protocol, port in ports]
         if host and host.firewall == "ufw":
@@ -163,7 +173,7 @@ def firewall_problem(hosts: Sequence[Host], blocked: Sequence[Route]) -> Command
     if blocked:
         hints += [
             f"in your provider's firewall, open {describe(cluster_ports(hosts[0]))} between all hosts",
-            "if the hosts cannot accept connections, connect them by a VPN, and pass its range "
+            "if the hosts cannot accept connections, connect them with a VPN and pass its range "
             "as --network",
         ]
     what = "firewall rules are missing; no host was changed"
@@ -174,11 +184,11 @@ def site_warnings(hosts: Sequence[Host], blocked: Sequence[Route]) -> Iterator[s
     """Yield a warning for each new host at which visitors could not reach a site."""
     for host in hosts:
         if busy := [("tcp", port) for port in SITE_PORTS if ("tcp", port) in host.busy_ports]:
-            yield f"another program uses {describe(busy)} on {host}; stop it before you serve sites"
+            yield f"another program is using {describe(busy)} on {host}; stop it before you serve sites"
         if closed := [("tcp", one.port) for one in blocked if one.listener == host.destination]:
             yield (
-                f"{host.dialled} does not receive {describe(closed)} from this machine; to serve "
-                "sites, allow that in your provider's firewall"
+                f"{host.dialled} is not reachable on {describe(closed)} from this machine; to "
+                "serve sites, allow this traffic in your provider's firewall"
             )
 
 

@@ -91,8 +91,8 @@ def _listening(
         try:
             assert process.stdout is not None
             if not any(line.endswith(b"listening\n") for line in process.stdout):
-                why = "systemd-socket-activate cannot listen on them"
-                hint = "ss -lntup    on that host shows whether a program uses them"
+                why = "systemd-socket-activate cannot listen on the ports"
+                hint = "ss -lntup    on that host shows whether the ports are in use"
                 raise CommandError(FAILED, f"cannot test the ports of {destination}", why, hint)
             yield process
         finally:

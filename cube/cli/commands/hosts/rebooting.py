@@ -53,14 +53,18 @@ def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
         if node.id in voters and len(voters) < SPARE_VOTERS_MIN:
             effects.append("the cluster has no quorum until the host is back")
         if node.draining:
-            effects.append(f"it is draining, and stays so until cube node undrain {node.name}")
+            effects.append(
+                f"the node is draining, and accepts no tasks until you run cube node undrain {node.name}"
+            )
         lines.append(f"  {node.name} ({host}){':' if effects else ': no job is interrupted'}")
         lines += [f"    {effect}" for effect in effects]
     if len(steps) > 1:
-        lines.append("a task that moves to a later host is interrupted again there")
+        lines.append("a task that moves to a host that reboots later is interrupted again")
     if any(node.in_dns for node, _ in steps):
-        lines.append("each host first leaves the sites' DNS records, if another can take its place")
-    lines.append("clients of a host's own address get no answer while it reboots")
+        lines.append(
+            "each host is first removed from the sites' DNS records, if another host can take its place"
+        )
+    lines.append("clients that use a host's own address cannot connect while it reboots")
     lines += rolling.known_problems(settings)
     action = f"reboot {plural(len(steps), 'host')}{settings.at_cluster}, one at a time"
     announce_and_confirm(action, lines, yes=yes)
@@ -68,7 +72,7 @@ def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
     rolling.one_by_one(settings, steps, lambda step: _cycle(settings, step), "cube host reboot")
     note(f"rebooted {plural(len(steps), 'host')}")
     print_verdict(client)
-    note("next: cube rebalance    tasks do not move back by themselves")
+    note("next: cube rebalance    tasks do not move back automatically")
 
 
 def interruptions(
@@ -126,7 +130,9 @@ def _cycle(settings: Settings, step: Step) -> None:
                 client.end_drain(node.id)
                 is_draining = False
         if is_draining:
-            note(f"warning: {node.name} takes no tasks until you run cube node undrain {node.name}")
+            note(
+                f"warning: {node.name} accepts no tasks until you run cube node undrain {node.name}"
+            )
 
 
 def _absence(now: health.Health, node_id: str) -> Iterator[str]:
@@ -182,6 +188,6 @@ def _restart(host: Host, timeout_s: float) -> None:
             continue
         if now.boot != boot and now.service == "active":
             return
-        why = "it has not shut down" if now.boot == boot else f"its agent is {now.service}"
-    what = f"{host} is not back after {format_duration(round(timeout_s * 1000))}"
-    raise CommandError(TIMED_OUT, what, why, "look at its console at your provider")
+        why = "the host has not shut down" if now.boot == boot else f"its agent is {now.service}"
+    what = f"{host} did not come back within {format_duration(round(timeout_s * 1000))}"
+    raise CommandError(TIMED_OUT, what, why, "check the host's console at your provider")

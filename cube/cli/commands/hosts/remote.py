@@ -65,7 +65,7 @@ def attempt(
         if done.returncode == ssh.EXIT_SSH:
             raise SshFailed(errors)
     except SshFailed as error:
-        hint = f"ssh ssh://{destination}    must work first, and asks about an unknown host key"
+        hint = f"ssh ssh://{destination}    to test the connection and accept the host key"
         raise CommandError(FAILED, f"cannot connect to {destination}", str(error), hint) from None
     except subprocess.TimeoutExpired:
         waited = format_duration(round(timeout_s * 1000))
@@ -92,7 +92,7 @@ def run(
 
 def failure(destination: Destination, action: str, result: Result) -> CommandError:
     why = last_lines(result.output + result.errors) or f"exit code {result.code}"
-    hint = "fix the cause, and run the same command again; it continues where it stopped"
+    hint = "fix the problem and run the same command again; it resumes where it stopped"
     return CommandError(FAILED, f"cannot {action} on {destination}", why, hint)
 
 

@@ -46,7 +46,7 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
             raise CommandError(NOT_FOUND, what, hint="cube node ls\ncube context ls")
         if (other := hosts.setdefault(node.id, host)).boot != host.boot:
             what = f"{other} and {host} both claim to be {node.name}"
-            raise CommandError(CONFLICT, what, hint="name the right one as USER@HOST")
+            raise CommandError(CONFLICT, what, hint="specify the correct host as USER@HOST")
 
     given = [destination_of(name) for name in names if name not in by_name]
     remote.for_each(given, identify, at_once=1)
@@ -70,7 +70,7 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
         except CommandError as error:
             why = f"{error.what}\n{error.why}"
         if node.id not in hosts:
-            hint = "name the hosts as USER@HOST"
+            hint = "specify the hosts as USER@HOST"
             raise CommandError(NOT_FOUND, f"cannot reach {node.name} over SSH", why, hint)
         return Step(node, hosts[node.id])
 
@@ -102,7 +102,7 @@ def _check_others(now: Health, node: NodeView) -> None:
     if absent:
         raise CommandError(
             CONFLICT,
-            f"the cluster cannot spare {node.name} now",
+            f"cannot take {node.name} offline while other nodes are not ready",
             "\n".join(f"{one.name} is {one.status}" for one in absent),
             f"cube node show {absent[0].name}\ncube node rm {absent[0].name}    if it is permanently lost",
         )

@@ -71,11 +71,11 @@ def missing_packages(host: Host) -> list[str]:
         return [PACKAGES[name][0] for name in programs]
     if "dnf" not in host.has:
         why = f"{host.system} has neither apt-get nor dnf"
-        hint = f"install these programs there first: {', '.join(programs)}"
+        hint = f"install these programs on the host first: {', '.join(programs)}"
         raise CommandError(USAGE, f"cannot install packages on {host}", why, hint)
     if "dockerd" in programs and host.family not in ("fedora", "amzn"):
-        why = f"{host.system} has no package for it"
-        hint = "install it there first: https://docs.docker.com/engine/install/"
+        why = f"{host.system} has no Docker package"
+        hint = "install Docker on the host first: https://docs.docker.com/engine/install/"
         raise CommandError(USAGE, f"cannot install Docker on {host}", why, hint)
     renamed = {"moby-engine": "docker"} if host.family == "amzn" else {}
     return [renamed.get(PACKAGES[name][1], PACKAGES[name][1]) for name in programs]
@@ -99,10 +99,10 @@ def install_packages(host: Host) -> None:
 def check_program(path: Path | None, hosts: Sequence[Host]) -> None:
     """Raise CommandError if the file that --program names cannot serve all the hosts."""
     if path is not None and len({host.architecture for host in hosts}) > 1:
-        why = "some of them are x86-64, and others ARM"
-        raise CommandError(USAGE, f"{path} cannot run on all hosts", why, "leave --program out")
+        why = "some hosts are x86-64 and others are ARM"
+        raise CommandError(USAGE, f"{path} cannot run on all hosts", why, "omit --program")
     if path is not None and not _read(path).data.startswith(b"#!"):
-        raise CommandError(USAGE, f"{path} is not an executable of Cube", hint="scripts/build")
+        raise CommandError(USAGE, f"{path} is not a Cube executable", hint="scripts/build")
 
 
 def program_for(architecture: Architecture, path: Path | None) -> Program:

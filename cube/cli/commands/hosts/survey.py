@@ -73,7 +73,9 @@ def survey(destination: Destination, timeout_s: float = remote.TIMEOUT_S) -> Hos
     """Return the facts about a host. Raise CommandError if Cube cannot reach or use it."""
     script = Path(__file__).with_name("survey.sh").read_text()
     # Send the script as input, to keep it out of sudo's log.
-    output = remote.run(destination, "look around", 'eval "$(cat)"', script.encode(), timeout_s)
+    output = remote.run(
+        destination, "inspect the system", 'eval "$(cat)"', script.encode(), timeout_s
+    )
     return parse(destination, output, dialled_address(destination))
 
 
@@ -115,15 +117,15 @@ def parse(destination: Destination, output: str, dialled: str) -> Host:
 
 def _why_unsupported(facts: dict[str, str], has_systemd: bool) -> str:
     if facts["kernel"] != "Linux":
-        return "it does not run Linux"
+        return "the host does not run Linux"
     if facts["machine"] not in ARCHITECTURES:
-        return f"its processor is {facts['machine']}"
+        return f"the {facts['machine']} architecture is not supported"
     numbers = facts["libc"].removeprefix("glibc ").split(".")[:2]
     if not all(map(str.isdecimal, numbers)):
-        return "it has no glibc"
+        return "the host does not use glibc"
     if tuple(map(int, numbers)) < GLIBC_MIN:
-        return f"it has {facts['libc']}, and Cube needs {GLIBC_MIN[0]}.{GLIBC_MIN[1]}"
-    return "" if has_systemd else "it does not run systemd"
+        return f"the host has {facts['libc']}, but Cube requires {GLIBC_MIN[0]}.{GLIBC_MIN[1]}"
+    return "" if has_systemd else "the host does not run systemd"
 
 
 def _member(record: dict[str, Any]) -> Member | None:

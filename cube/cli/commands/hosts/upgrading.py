@@ -56,7 +56,7 @@ def upgrade(settings: Settings, names: Sequence[str], path: Path | None, *, yes:
         or "stale-agent" in step.host.has
     ]
     if not steps:
-        note("nothing to upgrade: the nodes run this executable already")
+        note("nothing to upgrade: the nodes already run this executable")
         return
     lines = [f"  {step.node.name} ({step.host}) runs {step.node.version}" for step in steps]
     lines += [*interruptions(settings.client.jobs()), *rolling.known_problems(settings)]
@@ -88,7 +88,7 @@ def _check_installation(step: Step) -> None:
             USAGE,
             f"cannot upgrade {step.node.name}",
             "its agent is not a service that runs Cube's single executable",
-            "upgrade it as you installed it, and name only the other nodes",
+            "upgrade that node the way you installed it, and pass only the other nodes to this command",
         )
 
 
@@ -102,7 +102,10 @@ def interruptions(jobs: Sequence[JobView]) -> Iterator[str]:
         if spec_of(job, group).get("on_partition") == "stop"
     ]
     if leased:
-        yield f"  if a restart takes longer than their lost_after, these stop: {listed(leased, NAMED_MAX)}"
+        yield (
+            "  if a restart takes longer than their lost_after, these groups are stopped: "
+            f"{listed(leased, NAMED_MAX)}"
+        )
 
 
 def _switch(step: Step, program: Program) -> None:
@@ -113,10 +116,10 @@ def _switch(step: Step, program: Program) -> None:
     script = f"{remote.EXCLUSIVELY}program={shlex.quote(host.program)}\n{_SWITCH}"
     result = remote.attempt(host.destination, script, timeout_s=4 * START_TIMEOUT_S)
     if result.code:
-        outcome = "; it runs its old release again" if result.code == RESTORED else ""
+        outcome = "; rolled back to the previous release" if result.code == RESTORED else ""
         raise CommandError(
             FAILED,
-            f"the new agent does not start on {step.node.name}{outcome}",
+            f"the new agent failed to start on {step.node.name}{outcome}",
             remote.last_lines(result.output + result.errors),
             f"journalctl -u cube    on {host}",
         )

@@ -57,5 +57,6 @@ def _describe(name: str, standby: StandbyView) -> str:
     if standby.in_sync:
         return f"the standby of volume {name} on {standby.node} is in sync"
     return (
-        f"note: volume {name} is unprotected until cube volume ls says in sync ({standby.reason})"
+        f"note: volume {name} is unprotected until cube volume ls shows its standby in sync "
+        f"({standby.reason})"
     )

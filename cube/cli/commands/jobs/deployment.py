@@ -28,7 +28,11 @@ RESTART_WAIT_S = 300.0  # for each task of a group
 
 @command("restart", waits=True)
 @click.argument("name", metavar="JOB|JOB/GROUP|TASK")
-@click.option("--detach", is_flag=True, help="Return immediately, or at a group's last task.")
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Return immediately (for a group, once its last task is restarting).",
+)
 def restart(settings: Settings, name: str, detach: bool) -> None:
     """Replace all tasks of a job, following its update policy.
 
@@ -47,7 +51,12 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
         return
     started_at = time.monotonic()
     follow(
-        settings, client, client.restart_job(job_name), "restarts", began=started_at, detach=detach
+        settings,
+        client,
+        client.restart_job(job_name),
+        "is restarting",
+        began=started_at,
+        detach=detach,
     )
 
 

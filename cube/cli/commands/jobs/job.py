@@ -54,7 +54,7 @@ def scale(settings: Settings, targets: tuple[str, ...], detach: bool) -> None:
     for job_name, group_name, count in wanted:
         started_at = time.monotonic()
         changed = client.scale(job_name, group_name, count)
-        verb = f"scaled, {group_name} to {count}"
+        verb = f"scales {group_name} to {count}"
         follow(settings, client, changed, verb, began=started_at, detach=detach)
 
 
@@ -105,7 +105,7 @@ def stop(settings: Settings, name: str, detach: bool) -> None:
     replacement is started.
     """
     client = settings.client
-    hint = "cube scale {job}/{group}=0    stop this group\ncube stop {job}"
+    hint = "cube scale {job}/{group}=0    to stop this group\ncube stop {job}"
     job, task_id = job_or_task(client, name, hint)
     if task_id is not None:
         stopped = client.stop_task(task_id)
@@ -172,8 +172,8 @@ def start(settings: Settings, job_name: str, detach: bool) -> None:
 def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: bool) -> None:
     """Remove a job with its versions and history, and wait until its tasks have stopped.
 
-    Its volumes, secrets, configs and images stay, unless you pass --purge. A purge lists them and
-    asks first, and can be repeated if it was interrupted.
+    Its volumes, secrets, configs and images are kept unless you pass --purge, which lists them and
+    asks for confirmation. An interrupted purge can be run again.
     """
     if is_purge and detach:
         raise CommandError(
@@ -212,10 +212,17 @@ def job() -> None:
 
 @command("ls")
 @click.option(
-    "--type", "type_", metavar="TYPE", default="", help="Only service, batch, system or cron jobs."
+    "--type",
+    "type_",
+    metavar="TYPE",
+    default="",
+    help="Filter by type: service, batch, system or cron.",
 )
 @click.option(
-    "--status", metavar="STATUS", default="", help="Only running, degraded, stopped … jobs."
+    "--status",
+    metavar="STATUS",
+    default="",
+    help="Filter by status, such as running, degraded or stopped.",
 )
 def job_ls(settings: Settings, type_: str, status: str) -> None:
     """List jobs."""
@@ -309,7 +316,7 @@ def job_validate(
     profiles: tuple[str, ...],
     project: str | None,
 ) -> None:
-    """Check a job file or compose file and report all errors. Works without an agent."""
+    """Check a compose file or job file and report all errors. Works without an agent."""
     files = resolve_job_files(words, filenames, format_, profiles, "job validate", project)
     spec = read_spec(files)
     if settings.output == "json":

@@ -14,19 +14,19 @@ EXAMPLE_BY_DRIVER = {"process": "hello", "docker": "nginx"}  # names of files in
 @command("init")
 @click.argument("name", default="hello")
 @click.option(
-    "--all", "has_all", is_flag=True, help="With every key, its default and what it does."
+    "--all", "has_all", is_flag=True, help="Include every key, with its default and a description."
 )
 @click.option(
     "--driver",
     type=click.Choice(list(EXAMPLE_BY_DRIVER)),
-    help="Containers or processes (default: process; with --all docker).",
+    help="Run containers or processes (default: process, or docker with --all).",
 )
 def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -> None:
     """Print a starter job file."""
     from cube.jobfile.keys import NAME, NAME_ACCEPTED
 
     if not NAME.fullmatch(name):
-        raise CommandError(USAGE, f"{name!r} is not a name for a job", NAME_ACCEPTED)
+        raise CommandError(USAGE, f"{name!r} is not a valid job name", NAME_ACCEPTED)
     if has_all:
         from cube.jobfile.skeleton import skeleton
         from cube.model.job import DriverName

@@ -61,9 +61,9 @@ def plan(
     project: str | None,
     deadline: str,
 ) -> None:
-    """Preview the effect of a job file, or of draining or losing a node. Nothing is changed.
+    """Preview a compose file, a job file, a drain or the loss of a node. Nothing is changed.
 
-    For a job file, show what would change and where the tasks would run. The exit code is 1 if
+    For a file, show what would change and where the tasks would run. The exit code is 1 if
     there are changes, and 0 otherwise.
 
     For lose, show which jobs would stay up, come back or stay down if any one host died. The exit
@@ -80,9 +80,9 @@ def plan(
         raise CommandError(USAGE, "missing NODE", hint="cube plan drain NODE\ncube node ls")
     if (not words and not filenames) or (len(words) > 1 and words[0] in _ACTIONS):
         message = (
-            f"{' '.join(words)!r} cannot be planned"
+            f"cannot plan {' '.join(words)!r}"
             if words
-            else "nothing to plan: name a job file"
+            else "nothing to plan: specify a compose file or job file"
         )
         raise CommandError(
             USAGE,
@@ -111,7 +111,8 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     if read.builds:
         services = ", ".join(name for item in read.builds for name in item.services)
         note(
-            f"not in this plan: cube run --build also replaces {services} if the image comes out different"
+            f"not in this plan: cube run --build also replaces {services} if the build produces "
+            "a different image"
         )
     options = "" if loss is None and not job_plan.adopts else "--yes "
     options += "--build " if read.builds else ""
@@ -194,7 +195,7 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
     verb = "draining" if found.action == "drain" else "losing"
     if not found.jobs:
         moves_data = any(one.target for one in found.volumes)
-        out(f"{verb} {found.node} would {'move no task' if moves_data else 'change nothing'}")
+        out(f"{verb} {found.node} would {'not move any tasks' if moves_data else 'change nothing'}")
     else:
         out(f"{verb} {found.node} would change {plural(len(found.jobs), 'job')}:")
         moves = [(job, move) for job in found.jobs for move in job.moves]
@@ -325,7 +326,7 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
         return
     out()
     table(
-        ["SLOT", "NOW", "THEN"],
+        ["SLOT", "FROM", "TO"],
         [
             [name, move.came_from or "–", move.node or style.paint("–", "red")]
             for name, move in rows[:ROWS_SHOWN]

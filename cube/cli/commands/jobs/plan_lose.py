@@ -87,7 +87,7 @@ def describe_group(job: str, group: GroupForecastView) -> str:
     if group.outcome == COMES_BACK:
         text += f" after about {format_duration(max(1000, group.back_after_ms))}"
     if group.loses_ms is not None:
-        text += f", without the last {format_duration(max(1000, group.loses_ms))} of writes"
+        text += f", losing the last {format_duration(max(1000, group.loses_ms))} of writes"
     return f"{text}: {group.reason}" if group.reason else text
 
 

@@ -39,7 +39,7 @@ def _find(client: Client, job: str) -> BelongingsView | None:
 
 def kept_lines(items: Sequence[BelongingView]) -> list[str]:
     lines = [f"  {item.label}{f': {item.kept}' if item.kept else ''}" for item in items]
-    return [clean(line) for line in ("these stay:", *lines)] if lines else []
+    return [clean(line) for line in ("these are kept:", *lines)] if lines else []
 
 
 def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None], yes: bool) -> None:
@@ -54,7 +54,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
         lines = [f"  {item.label}{item.note and f': {item.note}'}" for item in doomed]
         if job is not None:
             running = plural(sum(group.running for group in job.groups.values()), "running task")
-            lines.insert(0, f"  job {name} with its {running}")
+            lines.insert(0, f"  job {name} and its {running}")
         consequences = ["these will be deleted permanently:", *lines, *kept_lines(kept)]
         confirm(f"purge {name}{settings.at_cluster}", consequences, yes=yes)
     removed, failed = _remove(client, name, found.version, doomed, kept, lambda: wait(job))
@@ -109,7 +109,7 @@ def _remove(
         if version:
             note(f"removed job {name}")
         for item in stored:
-            record(item, "something else has begun to use it" if item.key in purged.kept else "")
+            record(item, "something else now uses it" if item.key in purged.kept else "")
     wait()
     failed = 0
     for item in volumes:
@@ -148,6 +148,6 @@ def _new_obstacle(client: Client, job: str, item: BelongingView) -> tuple[str, b
     if now is None:
         return "", False
     if now.version:
-        return f"a new job {job} exists", False
+        return f"a new job named {job} exists", False
     same = (one for one in now.items if one.label == item.label)
     return next(((one.kept, one.unreachable) for one in same), ("", False))

@@ -52,19 +52,24 @@ from cube.model.views.volumes import TakeoverView
 @command("run", waits=True, context_settings={"ignore_unknown_options": False})
 @click.argument("words", nargs=-1, metavar="[FILE|-] [-- CMD...]")
 @job_files
-@click.option("--build", "is_built", is_flag=True, help="Build and send what has `build` first.")
-@click.option("--image", metavar="IMAGE", help="Run this image, without a file.")
-@click.option("--name", metavar="N", help="Name of the job made from --image or CMD.")
-@click.option("--count", type=int, metavar="N", default=1, help="Number of tasks (1).")
 @click.option(
-    "-p", "--publish", multiple=True, metavar="HOST:TARGET", help="Publish a port: 8080:80."
+    "--build",
+    "is_built",
+    is_flag=True,
+    help="First build and push the images of services that have `build`.",
 )
-@click.option("-e", "--env", multiple=True, metavar="K=V", help="An environment variable.")
+@click.option("--image", metavar="IMAGE", help="Run this image, without a file.")
+@click.option("--name", metavar="NAME", help="Job name, for use with --image or CMD.")
+@click.option("--count", type=int, metavar="N", default=1, help="Number of tasks (default: 1).")
+@click.option(
+    "-p", "--publish", multiple=True, metavar="HOST:TARGET", help="Publish a port, such as 8080:80."
+)
+@click.option("-e", "--env", multiple=True, metavar="K=V", help="Set an environment variable.")
 @click.option("--memory", metavar="SIZE", help="Memory to reserve; not a limit.")
-@click.option("--memory-max", metavar="SIZE", help="Memory limit; none without it.")
+@click.option("--memory-max", metavar="SIZE", help="Memory limit (default: no limit).")
 @click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5.")
 @click.option("--detach", is_flag=True, help="Return immediately.")
-@click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
+@click.option("--check-version", type=int, metavar="N", help="Fail unless the job is at version N.")
 @click.option("-y", "--yes", is_flag=True, help="Replace a job or take over data without asking.")
 def run_command(
     settings: Settings,
@@ -86,7 +91,7 @@ def run_command(
     check_version: int | None,
     yes: bool,
 ) -> None:
-    """Submit a job file or compose file (- for standard input) and wait until it is healthy.
+    """Deploy a compose file or job file (- for standard input) and wait until it is healthy.
 
     Without a file, use cube run --image IMAGE [-- CMD...] to run a container, or cube run -- CMD...
     to run a process.
@@ -222,7 +227,9 @@ def _submission_from_options(
     if not words and not image:
         hint = "\n".join([default_compose_command("run") or "cube run FILE", *WITHOUT_FILE])
         raise CommandError(
-            USAGE, "nothing to run: name a job file, --image or a command", hint=hint
+            USAGE,
+            "nothing to run: specify a compose file, a job file, --image or a command",
+            hint=hint,
         )
     data, directory = run_here(
         client, _job_from_options(image, words, name, count, publish, env, resources)

@@ -44,7 +44,7 @@ def run_here(client: Client, job: bytes) -> tuple[bytes, str]:
     else:
         group["working_dir"] = cwd
         return json.dumps(tree).encode(), f"the command runs in {cwd}"
-    return job, f"the command runs in an empty directory of its own{why}"
+    return job, f"the command runs in its own empty directory{why}"
 
 
 def _may_read(directory: str, ports: set[int]) -> bool:

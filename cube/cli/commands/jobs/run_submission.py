@@ -125,7 +125,7 @@ def review(client: Client, new: Submission) -> Review:
             0, values, Loss("replace these values", local) if local else None, found.takeover
         )
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
-        mistaken += (f"it runs {program}, and this run has no name of its own",)
+        mistaken += (f"the existing job runs {program}, and no --name was given",)
     sentences = (*mistaken, *map(advice_translator(job), found.losses), *local)
     instead = tuple(_alternative_commands(job, new)) if mistaken else ()
     loss = Loss(f"replace job {job.name}", sentences, instead) if sentences else None
@@ -196,7 +196,7 @@ def ask_for_compose_data(
     if found is None:
         found = (client.prepare_job(new.data, project=new.project) or PreparedJob()).takeover
     if found.unchecked:
-        hint = f"cube node ls    and bring the node back\n{again}    if it has none of this data"
+        hint = f"cube node ls    and bring the node back\n{again}    if that node has none of this data"
         confirm(
             f"start with empty volumes: {', '.join(found.unchecked)}",
             found.warnings,
@@ -206,10 +206,10 @@ def ask_for_compose_data(
     if found.volumes:
         hint = (
             f"{again}    to use the data\n"
-            "the same command with --project NAME    to start empty, as another job"
+            "the same command with --project NAME    to start a separate job with empty volumes"
         )
         lines = [*found.sentences, *(f"warning: {one}" for one in found.warnings)]
-        confirm("use this data, and let Cube manage it from now on", lines, yes=yes, hint=hint)
+        confirm("use this data and let Cube manage it from now on", lines, yes=yes, hint=hint)
         for sentence in found.sentences if yes else ():
             note(clean(f"{sentence}; using it there"))
     return found.volumes
@@ -229,7 +229,8 @@ def _alternative_commands(job: JobView, new: Submission) -> list[str]:
     only = len(job.groups) == 1
     return [
         *(
-            f"cube update {job.name if only else f'{job.name}/{name}'} {words}    to change only that"
+            f"cube update {job.name if only else f'{job.name}/{name}'} {words}    to update "
+            "the existing job"
             for name in sorted(fitting)[:GROUPS_SHOWN]
         ),
         "the same command with --name NAME    to run it as another job",

@@ -42,13 +42,17 @@ EXAMPLES = (
 @click.option("--cpu", type=float, metavar="CORES", help="Cores reserved for each task, e.g. 0.5.")
 @click.option("--cpu-max", type=float, metavar="CORES", help="CPU limit of each task.")
 @click.option("--count", "--replicas", type=int, metavar="N", help="Number of tasks.")
-@click.option("--min", "min_", type=int, metavar="N", help="Fewest tasks, if autoscaled.")
-@click.option("--max", "max_", type=int, metavar="N", help="Most tasks, if autoscaled.")
+@click.option(
+    "--min", "min_", type=int, metavar="N", help="Minimum number of tasks, if autoscaled."
+)
+@click.option(
+    "--max", "max_", type=int, metavar="N", help="Maximum number of tasks, if autoscaled."
+)
 @click.option(
     "--plan", "--dry-run", is_flag=True, help="Show what would change, and change nothing."
 )
 @click.option("--detach", is_flag=True, help="Return immediately.")
-@click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
+@click.option("--check-version", type=int, metavar="N", help="Fail unless the job is at version N.")
 @click.pass_context
 def update(
     ctx: click.Context,
@@ -70,8 +74,8 @@ def update(
 ) -> None:
     """Roll out a change to a running group's image, variables, resources, command or count.
 
-    All other settings stay the same. The job file is not modified, so edit it too, or the next
-    `cube run FILE` will undo the change.
+    All other settings stay the same. Your compose file or job file is not modified, so edit it too,
+    or the next `cube run FILE` will undo the change.
     """
     names, argv = files_and_command(words)
     resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu, "cpu_max": cpu_max}
@@ -85,7 +89,7 @@ def update(
         resources={key: value for key, value in resources.items() if value is not None},
     )
     if len(names) != 1:
-        what = f"expected one job, got {' '.join(names)}" if names else "no job named"
+        what = f"expected one job, got {' '.join(names)}" if names else "no job specified"
         raise CommandError(USAGE, what, hint="\n".join(EXAMPLES))
     if not change:
         raise CommandError(USAGE, f"nothing to change in {names[0]}", hint="\n".join(EXAMPLES))
@@ -147,7 +151,7 @@ def _in_terms_of(job: JobView) -> Iterator[None]:
 
 def _warn_about_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
     if found.status in ("stopping", "stopped"):
-        note(f"{found.name} was stopped; this starts it")
+        note(f"{found.name} was stopped; this update starts it again")
     known = spec_of(found, group)["env"]
     for name in change.env_rm:
         if name not in known:

@@ -63,12 +63,10 @@ def displaced(found: NodePlanView) -> tuple[str, ...]:
 
 
 def unplaced_message(names: Sequence[str]) -> str:
-    """Return a message such as `2 tasks have no other place: shop.web.0, shop.web.1`."""
+    """Return a message such as `2 tasks cannot be placed elsewhere: shop.web.0, shop.web.1`."""
     more = f", and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    verb = "has" if len(names) == 1 else "have"
-    return (
-        f"{plural(len(names), 'task')} {verb} no other place: {', '.join(names[:NAMED_MAX])}{more}"
-    )
+    shown = ", ".join(names[:NAMED_MAX])
+    return f"{plural(len(names), 'task')} cannot be placed elsewhere: {shown}{more}"
 
 
 class DrainOutcome(msgspec.Struct, frozen=True):
@@ -320,7 +318,7 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     Tasks move according to their group's update policy. Volumes move with their tasks, one set at a
     time. The deadline does not stop a task whose volume is being copied or that is waiting for a
     peer. The command waits until the tasks that were healthy are healthy on their new nodes, and
-    until the DNS records that Cube keeps no longer send visitors to the node.
+    until the DNS records that Cube manages no longer send visitors to the node.
 
     The exit code is 3 if a task does not fit on any other node. To find such tasks in advance, run
     `cube plan drain`.
@@ -339,7 +337,7 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     volumes = DrainVolumes(client, plan, has_hard_limit=settings.timeout_s is not None)
     changed = client.drain(name, deadline)
     settings.report.change(changed)
-    note(f"draining {changed.name}; cube node undrain {changed.name} cancels it")
+    note(f"draining {changed.name}; to cancel: cube node undrain {changed.name}")
     if not detach:
         unplaced = _watch_drain(settings, changed, deadline, unplaced, volumes)
     print_staying(volumes.plan, note)
@@ -400,7 +398,7 @@ def _watch_drain(
         verb = "stays" if len(watch.staying) == 1 else "stay"
         names = ", ".join(watch.staying)
         note(
-            f"{names} {verb} on {node.name} until the deadline ({deadline}), unless finished before"
+            f"{names} {verb} on {node.name} until the deadline ({deadline}), unless finished earlier"
         )
     for job, rollout in watch.held.items():
         note(f"{job}: {rollout}. next: cube deployment show {job}")

@@ -35,8 +35,8 @@ def print_volume_plan(client: Client, plan: NodePlanView) -> None:
         known = [sizes[copy] for move in moves for copy in move.engine_names if copy in sizes]
         amount = ("" if len(known) == len(rows) else "at least ") + format_size(sum(known))
         out()
-        table(["VOLUME", "SIZE", "THEN"], rows)
-        out(f"{plural(len(rows), 'volume')} would move, which copies {amount}")
+        table(["VOLUME", "SIZE", "TO"], rows)
+        out(f"{plural(len(rows), 'volume')} would move, copying {amount}")
     print_staying(plan, out)
 
 
@@ -103,7 +103,7 @@ class DrainVolumes:
                 shown.pause()
                 self._failures[move.volumes] += 1
                 if self._failures[move.volumes] >= FAILURES_MAX:
-                    hint = f"{failure.hint}\ncube node undrain {move.source}    (stops trying)"
+                    hint = f"{failure.hint}\ncube node undrain {move.source}    (to stop retrying)"
                     raise CommandError(FAILED, failure.what, failure.why, hint)
                 note(f"warning: {failure.what}: {failure.why}")
         if moves:

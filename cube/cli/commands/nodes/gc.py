@@ -34,7 +34,7 @@ def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
     for node in nodes:
         try:
             if not name and node.status in ("down", "left"):
-                note(f"note: {node.name} is {node.status}; nothing is removed on it")
+                note(f"note: {node.name} is {node.status}; skipping it")
                 failed += [node.name] if node.status == "down" else []
                 continue
             if plan:
@@ -54,7 +54,7 @@ def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
     for text in notes:
         note(text)
     if failed:
-        what = "could not check everything" if plan else "could not clean everything"
+        what = "could not check everything" if plan else "could not clean up everything"
         raise CommandError(
             FAILED,
             f"{', '.join(failed)} {what}",
@@ -102,7 +102,7 @@ def _plan(
     if (failures := plan.failures) is not None and failures.count:
         notes.append(
             f"{plan.node}: output of {plural(failures.count, 'failed attempt')} is kept for "
-            f"{format_duration(round(failures.kept_for * 1000))}, in "
+            f"{format_duration(round(failures.kept_for * 1000))}, using "
             f"{format_size(failures.size_bytes)} of {format_size(failures.max_size_bytes)} "
             "([gc] failed_for, failed_size)"
         )

@@ -77,7 +77,7 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
         elif not found.eligible:
             status += ",cordoned"
         if _is_low_on_disk(found):
-            status += ",disk short"
+            status += ",low disk"
         drivers = ",".join(name for name, info in sorted(found.drivers.items()) if info.healthy)
         memory = f"{format_size(found.reserved.memory)} / {format_size(found.capacity.memory)}"
         row = [
@@ -120,7 +120,7 @@ def node_show(settings: Settings, name: str) -> None:
         network = " ".join(filter(None, (view.mesh.kind, view.mesh.network)))
         out(f"  network: {network}" + (f" ({clean(view.mesh.reason)})" if view.mesh.reason else ""))
     if view.images_full:
-        out(f"  images: no room for more ({clean(view.images_full)})")
+        out(f"  images: no space for more ({clean(view.images_full)})")
     tasks = present(client.tasks(node=view.id))
     if tasks:
         out()
@@ -145,7 +145,7 @@ def node_cordon(settings: Settings, name: str) -> None:
     for volume in settings.client.volumes():
         if volume.standby is not None and volume.standby.node == changed.name:
             note(
-                f"warning: volume {volume.name} cannot fail over to {changed.name} any more, "
+                f"warning: volume {volume.name} can no longer fail over to {changed.name}, "
                 "so it needs a new standby on another host"
             )
     note(f"cordoned {changed.name}. next: cube node uncordon {changed.name}")
@@ -175,7 +175,9 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
             wanted.pop(text[:-1], None)
         else:
             raise CommandError(
-                USAGE, f"{text!r} is neither K=V nor K-", hint=f"cube node label {name} zone=a"
+                USAGE,
+                f"{text!r} is not a valid label; expected K=V or K-",
+                hint=f"cube node label {name} zone=a",
             )
     changed = client.set_labels(name, wanted)
     print_json_result(settings, changed)
@@ -190,7 +192,7 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 @click.option(
     "--compromised",
     is_flag=True,
-    help="Its disk may be in the wrong hands: also replace the CA, keys, API tokens and certificates.",
+    help="Treat the node as compromised, and also replace the CA, keys, API tokens and certificates.",
 )
 @click.option(
     "--keep-tokens",
@@ -211,7 +213,9 @@ def node_rm(
     from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
 
     if keep_tokens and not compromised:
-        raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
+        raise CommandError(
+            USAGE, "--keep-tokens requires --compromised", hint=f"cube node rm {name}"
+        )
     client = settings.client
     view = client.node(name)
     losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
@@ -245,7 +249,7 @@ def node_rm(
         return
     if yes:
         note(STILL_RUNNING)
-    note("change these, because they were readable there:")
+    note("change these credentials, because they were readable on that node:")
     for line in advice:
         note(f"  {line}")
     reason = f"node {changed.name} was compromised"
@@ -260,7 +264,7 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
         return []
     effect = "tasks that use them wait until you run cube volume recover"
     count = plural(len(owners), "volume")
-    loss = f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
+    loss = f"this abandons {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
     return [loss, effect, *restore_hints(volumes)]
 
 
@@ -274,11 +278,11 @@ def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[s
 
     def lines(names: set[str], effect: str) -> list[str]:
         which = listed(sorted(names), VOLUMES_NAMED_MAX)
-        return [f"this gives up the standby's copy of {which}; {effect}"] if names else []
+        return [f"this abandons the standby's copy of {which}; {effect}"] if names else []
 
     return (
         lines(last, "the volume's own node is not ready, so this may be the only copy"),
-        lines(spare, "Cube makes a new one if another host can take it"),
+        lines(spare, "Cube creates a new copy if another host is available"),
     )
 
 
@@ -291,12 +295,12 @@ def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
     kept = [one.reference for one in copies]
     lines = []
     if names:
-        lines.append(f"this gives up data that no job uses: {listed(names, VOLUMES_NAMED_MAX)}")
+        lines.append(f"this abandons data that no job uses: {listed(names, VOLUMES_NAMED_MAX)}")
     if movable := [name for name in names if not name.startswith("/")]:
         move = f"cube volume move {movable[0]}@{node.name} NODE"
         lines.append(f"to keep it, start {node.name} instead of removing it, and run: {move}")
     if kept:
-        lines.append(f"this gives up data that was set aside: {listed(kept, VOLUMES_NAMED_MAX)}")
+        lines.append(f"this abandons data that was set aside: {listed(kept, VOLUMES_NAMED_MAX)}")
     return lines + diverged_warnings(copies)
 
 

@@ -66,13 +66,13 @@ def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
     else:
         assert remote_target is not None
         counts = _to_task(client, Path(source), remote_target, yes=yes)
-    left_out = f", {counts.skipped} devices or sockets left out" if counts.skipped else ""
+    left_out = f", {counts.skipped} devices or sockets skipped" if counts.skipped else ""
     note(f"{plural(counts.files, 'file')}, {format_size(counts.bytes)}{left_out}")
     if counts.links:
         more = counts.links - len(counts.left_out)
         note(
-            f"left out: {plural(counts.links, 'link')} to files outside: {', '.join(counts.left_out)}"
-            + (f" and {more} more" if more else "")
+            f"skipped {plural(counts.links, 'link')} pointing outside the copied tree: "
+            f"{', '.join(counts.left_out)}" + (f" and {more} more" if more else "")
         )
 
 
@@ -96,10 +96,10 @@ def _from_task(client: Client, remote: RemotePath, target: Path, *, yes: bool) -
         if is_whole_directory and name in ("", ".."):
             into, name = target, ""
     if not into.is_dir():
-        raise CommandError(NOT_FOUND, f"no local directory {into}")
+        raise CommandError(NOT_FOUND, f"no such local directory: {into}")
     if (into / name).is_dir():
         if any((into / name).iterdir()):
-            confirm(f"overwrite files of the same names in {into / name}", yes=yes)
+            confirm(f"overwrite files with the same names in {into / name}", yes=yes)
     elif os.path.lexists(into / name):
         confirm(f"overwrite {into / name}", yes=yes)
     argv = ("tar", "-cf", "-", "-C", directory, "." if is_whole_directory else f"./{base}")
@@ -117,7 +117,7 @@ def _from_task(client: Client, remote: RemotePath, target: Path, *, yes: bool) -
 
 def _to_task(client: Client, source: Path, remote: RemotePath, *, yes: bool) -> Counts:
     if not os.path.lexists(source):
-        raise CommandError(NOT_FOUND, f"no local file {source}")
+        raise CommandError(NOT_FOUND, f"no such local file: {source}")
     path = remote.path
     found, owner = _inspect_remote_path(client, remote)
     own = source.name or source.resolve().name
@@ -129,7 +129,7 @@ def _to_task(client: Client, source: Path, remote: RemotePath, *, yes: bool) -> 
     if not yes and found == 0:
         found, _ = _inspect_remote_path(client, written)
     if found in (0, NOT_A_DIRECTORY):
-        what = "files of the same names in " if found == 0 else ""
+        what = "files with the same names in " if found == 0 else ""
         confirm(f"overwrite {what}{written.task}:{written.path}", yes=yes)
     argv = ("tar", "-xof", "-", "-C", directory)
     order = ExecOrder(argv=argv, files=FileOrder(action="put", path=directory))
@@ -204,7 +204,10 @@ def _transfer(
             FAILED, f"{getattr(local_error, 'filename', '') or 'this machine'}: {local_error}"
         )
     if code is None:
-        why = f"{remote.task} has ended or lost its engine, so files may be missing or truncated"
+        why = (
+            f"{remote.task} has exited or its Docker Engine is unreachable, so files may be "
+            "missing or truncated"
+        )
         raise CommandError(FAILED, "the copy was interrupted", why, f"cube why {remote.task}")
     return counts
 
@@ -213,11 +216,11 @@ def _tar_failed(remote: RemotePath, code: int | None) -> CommandError:
     if code in (NO_COMMAND, NOT_EXECUTABLE):
         return CommandError(
             FAILED,
-            f"{remote.task} has no `tar`, which copying {remote.path} needs",
-            hint="the engine copies what is in the image, on volumes and on binds, not /proc and tmpfs",
+            f"{remote.task} has no `tar`, which is required to copy {remote.path}",
+            hint="use a path in the image, a volume or a bind mount; only /proc and tmpfs require tar",
         )
     return CommandError(
-        FAILED, f"tar in {remote.task} ended with code {code}; see its output above"
+        FAILED, f"tar in {remote.task} exited with code {code}; see its output above"
     )
 
 

@@ -38,7 +38,8 @@ def session_options(function: Callable[..., int]) -> Callable[..., int]:
             "--tty/--no-tty",
             "is_terminal",
             default=None,
-            help="Allocate a terminal, or not (default: if standard input and output are terminals).",
+            help="Allocate a terminal or not (default: only if standard input and output "
+            "are terminals).",
         ),
         click.option(
             "-i",
@@ -48,7 +49,7 @@ def session_options(function: Callable[..., int]) -> Callable[..., int]:
             expose_value=False,
             help="Accepted for compatibility; input is always passed on.",
         ),
-        click.option("-n", "--no-stdin", is_flag=True, help="Do not pass standard input on."),
+        click.option("-n", "--no-stdin", is_flag=True, help="Do not forward standard input."),
     )
     for option in reversed(options):
         function = option(function)
@@ -73,7 +74,7 @@ def exec_command(
     order = order_for(argv or SHELL, is_terminal, no_stdin)
     if not argv and not order.tty:
         raise CommandError(
-            USAGE, "nothing to run: name a command", hint=f"cube exec {name} -- COMMAND"
+            USAGE, "nothing to run: specify a command", hint=f"cube exec {name} -- COMMAND"
         )
     client = settings.client
     task_id = _task_in_group(client, name) if names_group(name) else _task_of(client, name)
@@ -123,7 +124,7 @@ def converse(conversation: ExecSession, order: ExecOrder, no_stdin: bool) -> int
                 ended = conversation.run(stdin, outs, wake, on_wake)
             except InputUnreadable as error:
                 what = "cannot read standard input, so the command was stopped"
-                hint = "--no-stdin, if the command needs no input"
+                hint = "pass --no-stdin if the command needs no input"
                 raise CommandError(FAILED, what, str(error).lower(), hint) from None
     reason = ended.reason[:REASON_CHARS_MAX]
     if ended.exit_code is None:

@@ -60,20 +60,25 @@ class Wanted(msgspec.Struct, frozen=True):
     "-n",
     "--tail",
     type=Count(0),
-    help=f"Number of past requests, or lines of each task (default: {TAIL_DEFAULT}; all with --since or "
+    help=f"Number of past lines per task, or of past requests (default: {TAIL_DEFAULT}; all "
+    "with --since or "
     "--failed).",
 )
-@click.option("--all", "all_", is_flag=True, help="Print all stored lines, also of replaced tasks.")
 @click.option(
-    "--version", metavar="N", help="Tasks of this version of the job, including finished ones."
+    "--all", "all_", is_flag=True, help="Print all stored lines, including those of replaced tasks."
+)
+@click.option(
+    "--version", metavar="N", help="Only tasks of this job version, including finished ones."
 )
 @click.option(
     "--since",
     metavar="TIME",
     default="",
-    help="Only lines newer than this, e.g. 24h, also of replaced tasks and failed attempts.",
+    help="Only lines newer than this, e.g. 24h, including those of replaced tasks and failed attempts.",
 )
-@click.option("--failed", is_flag=True, help="Only failed attempts, also of earlier versions.")
+@click.option(
+    "--failed", is_flag=True, help="Only failed attempts, including those of earlier versions."
+)
 @click.option(
     "--requests",
     is_flag=True,
@@ -110,7 +115,9 @@ def logs(
         _show_requests(settings.client, name, printer, None if all_ else count, since, follow)
         return
     if failed and follow:
-        raise CommandError(USAGE, "--failed cannot be followed", hint=f"cube logs {name} --failed")
+        raise CommandError(
+            USAGE, "--failed cannot be used with --follow", hint=f"cube logs {name} --failed"
+        )
     with_replaced = all_ or bool(since)
     if tail is None:
         tail, all_ = TAIL_DEFAULT, all_ or failed or bool(since)
@@ -194,7 +201,7 @@ def _check_may_have_no_tasks(name: str, selector: Wanted, follow: bool) -> None:
     job, version = selector.job, selector.version
     if version is not None:
         hint = f"cube job versions {job}\ncube logs {name} --version {version} --failed"
-        raise CommandError(NOT_FOUND, f"no tasks of {job} v{version} are kept", hint=hint)
+        raise CommandError(NOT_FOUND, f"there are no stored tasks of {job} v{version}", hint=hint)
     if not follow:
         what = f"no output: no task of {name} has run yet"
         raise CommandError(NOT_FOUND, what, hint=f"cube why {job}")

@@ -38,7 +38,7 @@ class Ports(NamedTuple):
 @click.argument("name", metavar="JOB/GROUP")
 @click.argument("texts", metavar="[LOCAL:]REMOTE...", nargs=-1, required=True)
 def port_forward(settings: Settings, name: str, texts: tuple[str, ...]) -> int:
-    """Forward ports of this machine to a group's task, until interrupted.
+    """Forward local ports to one of a group's tasks until interrupted.
 
     REMOTE is any TCP port of the task, published or not, or the name of a port. LOCAL is a port on
     the loopback address; it defaults to REMOTE, and 0 picks a free one. New connections follow the
@@ -77,10 +77,12 @@ def parse_ports(text: str) -> Ports:
     """Parse `[LOCAL:]REMOTE`, or raise CommandError."""
     found = _PORTS.fullmatch(text)
     if found is None:
-        raise CommandError(USAGE, f"{text!r} is not [LOCAL:]REMOTE", hint="5432, or 15432:5432")
+        raise CommandError(
+            USAGE, f"expected [LOCAL:]REMOTE, got {text!r}", hint="5432, or 15432:5432"
+        )
     local, remote = None if found[1] is None else int(found[1] or 0), found[2]
     if (local or 0) > PORT_MAX or (remote.isdigit() and not 0 < int(remote) <= PORT_MAX):
-        raise CommandError(USAGE, f"{text}: a port is a number from 1 to {PORT_MAX}")
+        raise CommandError(USAGE, f"{text}: a port must be a number from 1 to {PORT_MAX}")
     return Ports(local, remote)
 
 
@@ -96,7 +98,7 @@ def _target_of(client: Client, name: str, texts: tuple[str, ...]) -> str:
     if len(groups) > 1:
         raise CommandError(
             USAGE,
-            f"{job_name} has {len(groups)} groups: name one",
+            f"{job_name} has {len(groups)} groups; choose one",
             ", ".join(groups),
             f"cube port-forward {job_name}/{groups[0]} {' '.join(texts)}",
         )
@@ -117,7 +119,10 @@ def _listen(port: int, name: str, remote: str) -> list[socket.socket]:
         return listen(port)
     except OSError as error:
         is_taken = error.errno == errno.EADDRINUSE
-        why = {errno.EADDRINUSE: "it is in use", errno.EACCES: "only root may use it"}
+        why = {
+            errno.EADDRINUSE: "the port is already in use",
+            errno.EACCES: "only root may use this port",
+        }
         raise CommandError(
             CONFLICT if is_taken else USAGE,
             f"cannot listen on local port {port}",

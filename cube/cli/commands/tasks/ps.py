@@ -35,7 +35,12 @@ FAILURES_SHOWN_MAX = 20
     "-a", "--all", "all_", is_flag=True, help="Include finished tasks, and a job's failed attempts."
 )
 @click.option("--node", metavar="NODE", default="", help="Only tasks on this node.")
-@click.option("--state", metavar="STATE", default="", help="Only running, pending, failed … tasks.")
+@click.option(
+    "--state",
+    metavar="STATE",
+    default="",
+    help="Filter by state, such as running, pending or failed.",
+)
 def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -> None:
     """List running and pending tasks, and the last failure of each slot that has no newer task."""
     client = settings.client
@@ -74,7 +79,7 @@ def _print_failures(client: Client, job: str, node: str) -> None:
         out()
         table(["FAILED", "NODE", "VERSION", "ATTEMPT", "AGO", "MESSAGE"], rows, below="MESSAGE")
         count = plural(found.total, "failed attempt")
-        note(f"{count} of {job} kept. next: cube logs {job} --failed")
+        note(f"{count} of {job} recorded. next: cube logs {job} --failed")
     for name, why in found.missing.items():
         if node in ("", name):
             note(clean(f"note: {name}: {why}; any failed attempts on it are missing"))

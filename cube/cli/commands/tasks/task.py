@@ -21,7 +21,7 @@ from cube.model.views.tasks import TaskChanged
 
 @group("task")
 def task() -> None:
-    """Manage single tasks."""
+    """Manage individual tasks."""
 
 
 @command("show")
@@ -48,7 +48,7 @@ def task_show(settings: Settings, name: str) -> None:
             [clean(check.name), clean(check.target), age(check.at), clean(check.answer) or "–"]
             for check in view.checks
         ]
-        table(["CHECK", "ASKS", "AGO", "ANSWER"], check_rows, below="ANSWER")
+        table(["CHECK", "TARGET", "AGO", "RESULT"], check_rows, below="RESULT")
 
 
 @command("stop")

@@ -63,7 +63,7 @@ class Sample(msgspec.Struct, frozen=True):
     "--sort",
     type=click.Choice(list(_SORTS.values())),
     default="cpu",
-    help="Sort by (default: cpu).",
+    help="Column to sort by (default: cpu).",
 )
 @click.option("--once", is_flag=True, help="Print once and exit.")
 def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
@@ -245,7 +245,7 @@ def _live(settings: Settings, client: Client, job: str | None, sort: str, first:
             show(settings, now, rows[: max(1, height)])
             silent = "no quorum: may be out of date; " if client.has_quorum is False else ""
             silent += f"not responding: {', '.join(now.silent)}; " if now.silent else ""
-            sys.stdout.write(f"\n{notice or silent}by {sort}; q ends, c m i w p n sort")
+            sys.stdout.write(f"\n{notice or silent}by {sort}; quit: q, sort: c m i w p n")
             sys.stdout.flush()
             key = _read_key()
             if key in ("q", "Q", "\x03", "\x04"):

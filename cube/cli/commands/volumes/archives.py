@@ -65,9 +65,7 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"imported {what}")
     if plan.consequences:
-        note(
-            f"imported {what}, and set its earlier data aside. to go back: cube volume undo {name}"
-        )
+        note(f"imported {what}; its previous data was set aside. to undo: cube volume undo {name}")
     else:
         note(f"imported {what}. next: run a job that mounts it")
 
@@ -98,9 +96,9 @@ def _upload(
 def volume_export(settings: Settings, name: str, path: str, yes: bool) -> None:
     """Copy a volume to a new directory, a .tar or .tar.gz file, or - for standard output.
 
-    The tasks are frozen briefly, so that the copy is of one instant. An archive always keeps the
-    files' owners; a directory keeps them if you are root. Device files are left out.
-    VOLUME may be data that was set aside.
+    The tasks are frozen briefly, so that the copy captures a single point in time. An archive
+    always keeps the files' owners; a directory keeps them if you are root. Device files are left
+    out. VOLUME may be data that was set aside.
     """
     try:
         _check_destination(name, path, yes=yes)
@@ -138,10 +136,10 @@ def _check_destination(name: str, path: str, *, yes: bool) -> None:
         )
         raise CommandError(USAGE, f"cannot write an archive in the format of {path}", hint=hint)
     elif os.path.lexists(path) and (not os.path.isdir(path) or os.listdir(path)):
-        raise CommandError(USAGE, f"{path} exists, and is not an empty directory", hint=hint)
+        raise CommandError(USAGE, f"{path} exists and is not an empty directory", hint=hint)
     elif os.path.ismount(path) or os.path.realpath(path) == os.getcwd():
         raise CommandError(
-            USAGE, f"the directory {path} is in use, and cannot be replaced", hint=hint
+            USAGE, f"the directory {path} is in use and cannot be replaced", hint=hint
         )
 
 

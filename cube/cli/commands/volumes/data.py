@@ -97,7 +97,7 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
     free_text = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
     out(f"{volumes_named(plan.volumes)} would move from {plan.source} to {plan.target}")
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
-    out(f"  room:          {free_text} on {plan.target}")
+    out(f"  space:         {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")
     if plan.swap:
         out(f"  {_SWAP}")
@@ -126,8 +126,9 @@ def volume_backup(settings: Settings, name: str) -> None:
 @click.option(
     "--at",
     metavar="TIME",
-    help="Use the newest backup that is not after a time (02:00, '2026-01-31 02:00') or age (2h), "
-    "or the backup with this id. With standby: postgres, restore to that second.",
+    help="Use the newest backup made at or before this time (02:00, '2026-01-31 02:00', or 2h "
+    "for two hours ago), or the backup with this id. With standby: postgres, restore to "
+    "the exact second.",
 )
 @click.option(
     "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
@@ -191,10 +192,11 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
     tasks = ", ".join(plan.tasks)
     if plan.backup.foreign:
         lines.append(
-            "warning: this backup is of another volume with the same name, or another owner"
+            "warning: this backup belongs to a different volume with the same name, or to a "
+            "different owner"
         )
     if plan.source_status == "ready":
-        lines.append(f"the present data is set aside on {plan.source}, not deleted")
+        lines.append(f"the current data is set aside on {plan.source}, not deleted")
     elif plan.source_status != "removed":
         lines.append(
             f"{plan.source} is {plan.source_status}; if you wait and it comes back, nothing is lost"
@@ -214,22 +216,22 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
 @volume_argument
 @yes_option
 def volume_undo(settings: Settings, name: str, yes: bool) -> None:
-    """Go back to the data that a volume had before its last restore, import or failover.
+    """Revert to the data that a volume had before its last restore, import or failover.
 
     The tasks restart on the node that has that data. The current data is set aside in turn, so a
     second undo brings it back. VOLUME may also name any data that was set aside.
     """
-    with explaining(f"cannot bring back the earlier data of volume {name}"):
+    with explaining(f"cannot revert to the previous data of volume {name}"):
         plan = settings.client.plan_undo(name)
-        what = f"the earlier data of {volumes_named(plan.volumes)}"
-        confirm(f"go back to {what}{settings.at_cluster}", plan.consequences, yes=yes)
+        what = f"the previous data of {volumes_named(plan.volumes)}"
+        confirm(f"revert to {what}{settings.at_cluster}", plan.consequences, yes=yes)
         for line in plan.consequences if yes else ():
             note(line)
         with starting("undo", plan.volumes[0]):
             operation = settings.client.undo_replacement(plan)
     wait_for(settings, operation, plan.tasks)
-    settings.report.done(f"brought back {what}")
-    note(f"brought back {what} on {plan.target}. next: cube volume ls")
+    settings.report.done(f"reverted to {what}")
+    note(f"reverted to {what} on {plan.target}. next: cube volume ls")
 
 
 @command("cancel")
@@ -288,7 +290,9 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
                 local_time(backup.at),
                 age(backup.at),
                 format_size(backup.size_bytes) if backup.size_bytes else "–",
-                "of an earlier volume with this name, or another owner" if backup.foreign else "",
+                "from an earlier volume with this name, or a different owner"
+                if backup.foreign
+                else "",
             ]
             for backup in history.backups
         ]
@@ -318,7 +322,7 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         table(["SET ASIDE", "NODE", "BY", "TIME", "KEPT"], rows)
     for copy in history.set_aside:
         if copy.replaced_by == "failover" and not copy.lossless:
-            note(f"to open the writes that were abandoned: {copy.open_command}")
+            note(f"to inspect the abandoned writes: {copy.open_command}")
     if history.backups:
         lead = "next" if may_restore else "an operator can run"
         note(f"{lead}: cube volume restore {reference} --at BACKUP")

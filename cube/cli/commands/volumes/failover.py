@@ -18,19 +18,19 @@ from cube.model.diagnostics.volume_failures import volumes_named
 @click.option("--dry-run", is_flag=True, help="Show what would be lost, and change nothing.")
 @yes_option
 def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> None:
-    """Restart a volume's tasks on its standby, because its node is down.
+    """Restart a volume's tasks on its standby when its node is down.
 
     The writes made after the standby's last copy are abandoned, unless it is a PostgreSQL standby
-    that is in sync. The data on the old node is set aside, not deleted. Use `cube volume move` while
-    the node is up, which loses nothing.
+    that is in sync. The data on the old node is set aside, not deleted. If the node is up, use
+    `cube volume move`, which loses nothing.
     """
     client = settings.client
     with explaining(f"cannot fail over volume {name}"):
         plan = client.plan_failover(name)
         what = f"{volumes_named(plan.volumes)} from {plan.source} to {plan.target}"
-        copy = f"the copy of {utc_time(plan.good_until)} ({age(plan.good_until)} ago)"
+        copy = f"the copy from {utc_time(plan.good_until)} ({age(plan.good_until)} ago)"
         if plan.lossless:
-            copy = "the standby that is in sync"
+            copy = "the in-sync standby"
         if dry_run:
             print_json_result(settings, plan)
             if settings.output != "json":
@@ -60,7 +60,7 @@ def volume_failover(settings: Settings, name: str, dry_run: bool, yes: bool) -> 
 @command("ack")
 @volume_argument
 def volume_ack(settings: Settings, name: str) -> None:
-    """Acknowledge the loss of a volume's failover, which ends its warning.
+    """Acknowledge the data loss caused by a volume's failover, and clear its warning.
 
     Until then, the volume does not fail over automatically again. No data is deleted. Use
     VOLUME@NODE if several nodes have a volume of that name.

@@ -223,7 +223,7 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
     elif volume.backup_interval:
         backup = "none yet"
     if volume.backup_failure is not None:
-        backup += f" (last try {style.state('failed')})"
+        backup += f" (last attempt {style.state('failed')})"
     if (standby := volume.standby) is not None and volume.is_standby_newest:
         loss = _standby_loss(standby)
     if standby is not None and standby.unprotected_since and not standby.outlook:
@@ -264,7 +264,7 @@ def _standby_loss(standby: StandbyView) -> str:
     """Say what a failover would give up, and who starts it."""
     if standby.outlook and not standby.in_sync:  # the loss no longer grows with the age
         return f"lose writes after {utc_time(standby.good_until)}"
-    who = "fails over by itself" if standby.automatic else "Cube asks first"
+    who = "fails over automatically" if standby.automatic else "Cube asks first"
     if not standby.keeps_quorum:
         who = "no quorum, so no failover"
     if standby.in_sync:

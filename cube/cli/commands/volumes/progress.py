@@ -22,9 +22,9 @@ from cube.model.views.volumes import OperationView
 
 LOCKED = (
     "the backup is waiting for a lock on the repository\n"
-    "  why: a check or a prune is running, perhaps Cube's weekly one, or was killed; "
+    "  why: a check or prune (possibly Cube's weekly one) is running or was killed; "
     "Cube removes a stale lock after 30 minutes\n"
-    "  try: restic unlock --remove-all    (only if no restic is using the repository)"
+    "  try: restic unlock --remove-all    (only if no restic process is using the repository)"
 )
 POLL_S = 0.2
 RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is in place

@@ -52,7 +52,7 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
     if owner:
         what = f"volume {name} on {node_name} belongs to {owner}"
         raise CommandError(CONFLICT, what, hint=release_hint(owner, name, node_name))
-    action = f"permanently delete volume {name} on {where} with all its contents"
+    action = f"permanently delete volume {name} on {where} and all its contents"
     confirm(action, () if yes else _diverged_warnings(client, node_name, name), yes=yes)
     with _reaching(node_name, name):
         removed = client.remove_volume(node_name, name)
@@ -134,7 +134,7 @@ def _node_with_volume(settings: Settings, name: str) -> str:
     if len(places) > 1:
         raise CommandError(
             USAGE,
-            f"{len(places)} nodes have a volume {name}; choose one",
+            f"{len(places)} nodes have a volume named {name}; choose one",
             hint="\n".join(f"cube volume rm {name} --node {place}" for place in places),
         )
     if owned:
@@ -147,7 +147,7 @@ def _node_with_volume(settings: Settings, name: str) -> str:
 @command("recover")
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...")
 @click.option("--node", "node_name", metavar="NODE", help="The node that has the data now.")
-@click.option("--empty", is_flag=True, help="Start with an empty volume, and give up the data.")
+@click.option("--empty", is_flag=True, help="Start with an empty volume, and abandon the data.")
 @click.option(
     "--lost-with", metavar="NAME", default="", help="The removed node, if several had this volume."
 )
@@ -223,7 +223,7 @@ def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeVi
         raise CommandError(NOT_FOUND, f"there is no lost volume {name}", hint="cube volume ls")
     if len(by_node) > 1:
         hints = [f"--lost-with {item.node_id}    ({item.node_name})" for item in by_node.values()]
-        what = f"volumes called {name} were lost with {len(by_node)} nodes; choose one"
+        what = f"volumes named {name} were lost with {len(by_node)} nodes; choose one"
         raise CommandError(USAGE, what, hint="\n".join(hints))
     return by_node.popitem()[1]
 
@@ -239,9 +239,10 @@ def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None
         label = f"cube.cluster={client.status().cluster_id}"
         raise CommandError(
             NOT_FOUND,
-            f"{node} has no volume {missing[0]} of this cluster",
+            f"{node} has no volume {missing[0]} that belongs to this cluster",
             "the tasks would start without their data",
-            f"docker volume create --label {label} {missing[0]}    on {node}; then restore the data in it",
+            f"docker volume create --label {label} {missing[0]}    on {node}; then restore "
+            "the data into it",
         )
 
 

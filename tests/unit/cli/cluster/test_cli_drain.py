@@ -125,7 +125,7 @@ async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_befor
         code, _, err = await cube(api, "node drain n1 --detach --yes")
         err_lines = err.splitlines()
         assert code == 3
-        assert err_lines[0].startswith("1 task has no other place: shop.web.")
+        assert err_lines[0].startswith("1 task cannot be placed elsewhere: shop.web.")
         assert err_lines[-3] == f"error: {err_lines[0]}"
         assert err_lines[-1].strip() == "cube node undrain n1"
 
@@ -143,7 +143,7 @@ async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
     async with served(world) as api:
         done = await cube(api, "node", "rm", name, "--yes")
         assert done.code == 0, done.err
-        assert f"gives up 1 volume on {name}: " in done.err
+        assert f"abandons 1 volume on {name}: " in done.err
         assert "of shop.db.0" in done.err
 
 

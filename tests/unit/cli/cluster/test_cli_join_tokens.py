@@ -65,7 +65,7 @@ async def test_join_token_is_created_listed_and_removed(api: Served) -> None:
     code, out, err = await cube(api, "cluster", "join-token", "--description", "rack 7")
     assert code == 0, err
     assert out.startswith("CUBE_JOIN_TOKEN=CUBE-1-") and " cube agent install --join " in out
-    assert "without `install`" in err
+    assert "omit `install`" in err
     [join_token] = api.world.state.trust.join_tokens
     assert (join_token.uses, join_token.made_by) == (1, "token:0000abcd")
     assert f"join token {join_token.id}, for one node, until " in err

@@ -68,14 +68,14 @@ def test_recover_command_shows_what_is_kept_and_what_is_removed(tmp_path: Path) 
         "voters     n1, n2, n3",
         f"kept       the log up to entry {LAST} of term 4 (snapshot at 0)",
         "2 jobs: late, shop",
-        f"proved     up to entry {LAST - 1}",
-        "unproved   1 entry behind that",
+        f"committed  up to entry {LAST - 1}",
+        "uncertain  1 entry after that",
         f"{LAST} (term 4)  SubmitJob late",
         "removed    n2, n3",
         "Never start n2, n3 again with the old data",
     ):
         assert expected in done.out, (expected, done.out)
-    assert "n1 is the only voter now" in done.err
+    assert "n1 is now the only voter" in done.err
     assert "raft.before-recover-" in done.err
 
 

@@ -105,7 +105,7 @@ def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: P
     assert done.code == 0, done.err
     assert f"next: cube agent --data-dir {directory} --insecure --raft 7801" in done.err
     assert "stolen" in done.err and "cube cluster rotate-ca --revoke-tokens" in done.err
-    assert "Never start nodes of the old cluster" in done.err
+    assert "Never restart nodes of the old cluster" in done.err
     before, after = restored_state(directory)
     assert digest(before) == digest(world.state) == read_saved(file, KEYS).header.digest
     assert set(after.job_names) == {"shop"}
@@ -227,12 +227,12 @@ def test_snapshot_inspect_shows_contents_and_detects_corruption(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("case", "code", "expected"),
     [
-        ("no file", 4, "there is no file"),
+        ("no file", 4, "no such file"),
         ("flipped byte", 1, "does not match its checksum"),
         ("cut", 1, "bytes of state, and should have"),
         ("something else", 1, "not a saved state"),
         ("no keys", 2, "--keys KEYS.JSON"),
-        ("missing keys", 4, "there is no file"),
+        ("missing keys", 4, "no such file"),
         ("damaged keys", 1, "holds no keys of a node"),
         ("another cluster's keys", 1, "the keys are another cluster's"),
         ("not empty", 5, "--force"),
@@ -294,7 +294,7 @@ def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -
     backups.mkdir()
     command = ("cluster", "restore", backups, "--keys", keys, "--insecure", "--data-dir")
     empty = cube_alone(*command, tmp_path / "data")
-    assert (empty.code, "there is no whole backup in" in empty.err) == (4, True)
+    assert (empty.code, "contains no complete backup" in empty.err) == (4, True)
     for name in ("cube-2099-n1", "cube-2026-n1", "cube-2027-n1"):
         world.do(c.SubmitJob(job_spec(name[5:9]), JobId(name)))
         save(backups / f"{name}.snapshot", world.state)
@@ -306,7 +306,7 @@ def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -
     assert set(restored_state(tmp_path / "data")[1].job_names) == {"shop", "2099", "2026"}
     save(newest, msgspec.structs.replace(world.state, cluster_id=ClusterId("cluster-2")))
     done = cube_alone(*command, tmp_path / "more")
-    assert (done.code, "has backups of several clusters" in done.err) == (2, True)
+    assert (done.code, "contains backups of several clusters" in done.err) == (2, True)
 
 
 def test_restore_fails_rather_than_use_an_older_backup_if_the_newest_requires_a_newer_release(
@@ -463,11 +463,11 @@ def test_snapshot_signature_covers_every_header_field() -> None:
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ((), "name either a backup or a repository"),
-        (("file", "--repository", "s3:host/bucket"), "name either a backup or a repository"),
-        (("file", "--snapshot", "abc"), "need --repository"),
-        (("--repository", "s3:host/bucket", "--keys", "keys.json"), "leave out --keys"),
-        (("--repository", "s3:host/bucket"), "the repository's password is needed"),
+        ((), "specify either a backup or a repository"),
+        (("file", "--repository", "s3:host/bucket"), "specify either a backup or a repository"),
+        (("file", "--snapshot", "abc"), "require --repository"),
+        (("--repository", "s3:host/bucket", "--keys", "keys.json"), "--keys cannot be used with"),
+        (("--repository", "s3:host/bucket"), "the repository's password is required"),
         (("--repository", "s3:host/bucket", "--password-file", "none"), "cannot read none"),
         (("--repository", "rest:https://me:canary@host/"), "--credentials-file"),
     ],

@@ -49,12 +49,12 @@ def host(
 @pytest.mark.parametrize(
     ("line", "lacks", "why"),
     [
-        ("kernel FreeBSD", "", "it does not run Linux"),
-        ("machine armv7l", "", "its processor is armv7l"),
-        ("libc ", "", "it has no glibc"),
-        ("libc glibc 2.17", "", "it has glibc 2.17, and Cube needs 2.28"),
-        ("libc glibc 2.9", "", "it has glibc 2.9, and Cube needs 2.28"),
-        ("", "systemd", "it does not run systemd"),
+        ("kernel FreeBSD", "", "the host does not run Linux"),
+        ("machine armv7l", "", "the armv7l architecture is not supported"),
+        ("libc ", "", "the host does not use glibc"),
+        ("libc glibc 2.17", "", "the host has glibc 2.17, but Cube requires 2.28"),
+        ("libc glibc 2.9", "", "the host has glibc 2.9, but Cube requires 2.28"),
+        ("", "systemd", "the host does not run systemd"),
     ],
 )
 def test_unsupported_system_is_refused_with_the_reason(line: str, lacks: str, why: str) -> None:
@@ -74,12 +74,12 @@ def test_unsupported_system_is_refused_with_the_reason(line: str, lacks: str, wh
         (
             [host(1, cluster="a"), host(1, "boot other", cluster="a")],
             "a",
-            ["root@h1 and root@h1 are copies of one node"],
+            ["root@h1 and root@h1 are clones of the same node"],
         ),
         (
             [host(1, "tcp 1E14", "udp 1E17")],
             "",
-            ["another program uses TCP 7700 and UDP 7703 on root@h1"],
+            ["another program is using TCP 7700 and UDP 7703 on root@h1"],
         ),
         ([host(1, "tcp 1E14", "config [bind]", "config http = 7800")], "", []),
         ([host(1, "tcp 1E14", "service activating")], "a", []),
@@ -155,7 +155,7 @@ def test_missing_firewall_rules_are_named_with_their_command(firewall: str, comm
     ]
     problem = planning.firewall_problem([first, second], blocked)
     assert problem is not None
-    assert problem.why == "203.0.113.2 does not receive TCP 7701 and UDP 7703 from root@h1"
+    assert problem.why == "203.0.113.2 is not reachable on TCP 7701 and UDP 7703 from root@h1"
     assert command in problem.hint
     assert planning.firewall_problem([first, second], []) is None
 

@@ -73,7 +73,7 @@ async def test_upgrade_names_the_groups_that_a_slow_restart_would_stop() -> None
     world.running(job_spec("shop", web={}, ledger={"at_most_one": True}), "n1")
     async with served(world) as api:
         lines = list(upgrading.interruptions(await ask(api, Client.jobs)))
-    assert lines[1].endswith("these stop: shop/ledger")
+    assert lines[1].endswith("these groups are stopped: shop/ledger")
 
 
 async def test_only_what_has_got_worse_holds_up_the_next_host() -> None:

@@ -60,9 +60,9 @@ async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -
             "GROUP  CREATE  REPLACE  IN PLACE  STOP  UNPLACED",
             "web    2       –        –         –     –",
             "",
-            "SLOT   NOW  THEN",
-            "web.0  –    n1",
-            "web.1  –    n2",
+            "SLOT   FROM  TO",
+            "web.0  –     n1",
+            "web.1  –     n2",
             "",
             "to apply exactly this plan (exits with 5 if the job has changed since):",
             f"  cube run --check-version 0 {file}",
@@ -87,8 +87,8 @@ async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_f
             "GROUP  CREATE  REPLACE  IN PLACE  STOP  UNPLACED",
             "web    –       1        –         1     –",
             "",
-            "SLOT   NOW  THEN",
-            "web.0  n1   n1",
+            "SLOT   FROM  TO",
+            "web.0  n1    n1",
         ]
         assert out[-1].startswith("  cube run --check-version 1 ")
         # The suggested command applies the plan. Running it again fails, because the job's version
@@ -143,9 +143,9 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
             [
                 "draining n1 would change 1 job:",
                 "",
-                "SLOT        NOW  THEN",
-                "shop.web.0  n1   n2",
-                "shop.web.1  n1   n2",
+                "SLOT        FROM  TO",
+                "shop.web.0  n1    n2",
+                "shop.web.1  n1    n2",
                 "all affected tasks fit on other nodes",
                 "next: cube node drain n1",
             ],

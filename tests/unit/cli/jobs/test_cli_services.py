@@ -132,13 +132,13 @@ def test_resolve_command_reports_which_jobs_can_reach_the_service(
     assert captured.out == "10.1.2.3\n"
     assert captured.err.splitlines() == [
         "db.shop: 1 of 1 task healthy",
-        "found by tasks of shop as db",
-        "other jobs do not find it: they are not in network shop",
+        "resolvable by tasks of shop as db",
+        "other jobs cannot resolve the name: they are not in network shop",
     ]
     resolve("shop.db.5432", (DB, msgspec.structs.replace(WEB, job="blog", networks=("shop",))))
     captured = capsys.readouterr()
     assert captured.out == "10.1.2.3:5432\n"
-    assert "found by tasks of shop as db, by those of blog as db.shop" in captured.err
+    assert "resolvable by tasks of shop as db, and by tasks of blog as db.shop" in captured.err
 
 
 def test_resolve_command_explains_why_a_service_is_unreachable(
@@ -148,10 +148,12 @@ def test_resolve_command_explains_why_a_service_is_unreachable(
     captured = capsys.readouterr()
     assert captured.out == ""
     assert "no healthy task, so connections are refused; see cube why shop" in captured.err
-    assert "the nodes have no network between them" in captured.err
+    assert "there is no network between the nodes" in captured.err
     front = msgspec.structs.replace(WEB, networks=("front",))
     resolve("db", [DB, front])
-    assert "found by tasks of shop as db (not web: no common network)" in capsys.readouterr().err
+    assert (
+        "resolvable by tasks of shop as db (not web: no common network)" in capsys.readouterr().err
+    )
     with pytest.raises(CommandError) as caught:
         resolve("dbb")
     assert "cube service resolve db" in caught.value.hint

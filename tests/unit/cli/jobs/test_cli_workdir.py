@@ -62,7 +62,7 @@ def test_process_job_does_not_inherit_private_working_directory_when_agent_runs_
     listening(monkeypatch, 0, 1000)
     job, message = run_here(LOCAL, PROCESS)
     assert directory_of(job) is None
-    assert "an empty directory of its own" in message
+    assert "its own empty directory" in message
     assert f"cannot read {here}" in message
 
 
