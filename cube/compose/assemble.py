@@ -131,13 +131,13 @@ class Assembly:
         roots = []
         for tree in documents:
             if not isinstance(tree, dict):
-                problem = f"is not a compose file: it holds {kind(tree)}"
-                self._reject(at[:-1], problem, "write services: …")
+                problem = f"is not a compose file: it contains {kind(tree)}"
+                self._reject(at[:-1], problem, "add a top-level services key")
                 return []
             roots.append(placed(tree, at))
             self._nodes += size(roots[-1])
             if self._nodes > READ_NODES_MAX:
-                self._reject(at[:-1], "with it, all files together are too large")
+                self._reject(at[:-1], "this file makes the project too large")
                 return []
         return roots
 
@@ -165,13 +165,17 @@ class Assembly:
         if path not in self._parsed:
             roots = self._read(data, f"{named(path)}:")
             if len(roots) > 1:
-                self._reject(named_at, "names a file with several documents", "merge them")
+                self._reject(
+                    named_at,
+                    "the file contains multiple YAML documents",
+                    "merge them into one document",
+                )
             self._parsed[path] = roots[0] if len(roots) == 1 else None
         root = self._parsed[path]
         services = None if root is None else root.inner("services")
         if root is None or services is None or not isinstance(services.value, dict):
             if root is not None:
-                self._reject(f"{named(path)}: services", "must be a map of at least one service")
+                self._reject(f"{named(path)}: services", "must be a map with at least one service")
             return None
         directory = posixpath.dirname(path)
         return Source(
@@ -188,14 +192,16 @@ class Assembly:
             self._reject(path_node.at, f"must be the path of a file, not {kind(text)}")
             return None
         if "://" in text or text.startswith(_REMOTE_PREFIXES):
-            hint = "fetch it, and name the file"
-            self._reject(path_node.at, f"{shown(text)} is elsewhere, and only files are read", hint)
+            hint = "download the file and use its local path"
+            self._reject(
+                path_node.at, f"{shown(text)} is remote; only local files are supported", hint
+            )
             return None
         return within(directory, text)
 
     def _file(self, path: str, named_at: str, *, required: bool = True) -> bytes | None:
         if not self._reading.inputs.directory:
-            self._reject(named_at, "names another file, and the API reads none", RESOLVED)
+            self._reject(named_at, "other files cannot be read through the API", RESOLVED)
             return None
         data = self._reading.file(path, named_at, required=required)
         if data is None and required and path not in self._reading.wanted:
@@ -212,11 +218,13 @@ class Assembly:
             return
         if not isinstance(requested.value, list):
             self._reject(
-                requested.at, f"must be a list, not {kind(requested.value)}", "- other.yaml"
+                requested.at,
+                f"must be a list, not {kind(requested.value)}",
+                "use include: [other.yaml]",
             )
             return
         if requested.value and not self._reading.inputs.directory:
-            self._reject(requested.at, "names other files, and the API reads none", RESOLVED)
+            self._reject(requested.at, "other files cannot be included through the API", RESOLVED)
             return
         for item in requested.value:
             self._includes += 1
@@ -242,21 +250,21 @@ class Assembly:
         long = isinstance(item.value, dict)
         path_node = item.inner("path") if long else item
         if path_node is None:
-            self._reject(item.at, "must name a file", "write path: other.yaml")
+            self._reject(item.at, "must specify a file", "add path: other.yaml")
             return None
         listed = path_node.value if long and isinstance(path_node.value, list) else [path_node]
         paths = [self._path(child, project.directory) for child in listed]
         if not paths or None in paths:
             if not paths:
-                self._reject(path_node.at, "must name a file")
+                self._reject(path_node.at, "must specify a file")
             return None
         known = [path for path in paths if path is not None]
         if known[0] in project.chain:
             cycle = shown(" → ".join([*project.chain, known[0]]), CHAIN_CHARS_SHOWN)[1:-1]
-            self._reject(listed[0].at, f"is a cycle: {cycle}")
+            self._reject(listed[0].at, f"circular include: {cycle}")
             return None
         if len(project.chain) > DEPTH_MAX:
-            self._reject(listed[0].at, f"is included more than {DEPTH_MAX} files deep")
+            self._reject(listed[0].at, f"includes are nested more than {DEPTH_MAX} levels deep")
             return None
         files = self._files(known, listed)
         directory = posixpath.dirname(known[0])
@@ -332,8 +340,9 @@ class Assembly:
                 if comparable(existing) != comparable(child):
                     self._errors.add(
                         child.at,
-                        f"{join(key, name)} is there already, at {existing.at}, and is another one",
-                        "call one by another name; path: [FILE, OVERRIDE] changes what is included",
+                        f"{join(key, name)} is already defined differently at {existing.at}",
+                        "rename one of them, or override the included file with path: [FILE, "
+                        "OVERRIDE]",
                     )
 
     def _report_unused_key(self, key: str, found: YamlNode) -> None:
@@ -348,7 +357,7 @@ class Assembly:
             )
 
 
-RESOLVED = "the command line resolves it: cube run FILE, or cube job convert FILE -o json"
+RESOLVED = "use cube run FILE, or resolve the project first with cube job convert FILE -o json"
 
 
 def within(directory: str, path: str) -> str:

@@ -86,7 +86,7 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
     flags: list[str] = []
     file = section.text("dockerfile")
     if file and section.has("dockerfile_inline"):
-        section.error("dockerfile_inline", "conflicts with dockerfile", "leave one out")
+        section.error("dockerfile_inline", "conflicts with dockerfile", "remove one of them")
     elif file:
         flags += ["--file", file if is_remote(context) else posixpath.join(context, file)]
     flags += _build_args(section)
@@ -128,8 +128,8 @@ def _cache_exports(section: ComposeSection) -> list[str]:
         else:
             section.reading.note(
                 section.at("cache_to"),
-                "a remote cache is ignored, because it would be written with your logins; "
-                "use type=local or type=inline",
+                "a remote cache is ignored, because it would be pushed with your registry "
+                "credentials; use type=local or type=inline",
             )
     return flags
 
@@ -188,7 +188,7 @@ def _secrets(
         name = str(inner.get("target") or source)
         secret = known.get(source)
         if not isinstance(secret, dict):
-            hint = f"secrets: {{ {source[:40]}: {{ file: … }} }}"
+            hint = f"define it at the top level: secrets: {{ {source[:40]}: {{ file: … }} }}"
             section.reading.errors.add(path, f"there is no secret {shown(source)}", hint)
         elif isinstance(file := secret.get("file"), str):
             flags += ["--secret", f"id={name},src={file}"]
@@ -202,8 +202,10 @@ def _secrets(
             variables[env_name] = value or ""
             flags += ["--secret", f"id={name},env={env_name}"]
         else:
-            hint = "file or environment"
-            section.reading.errors.add(path, "a build reads no secret of the cluster", hint)
+            hint = "define the secret with file or environment"
+            section.reading.errors.add(
+                path, "builds cannot use secrets that are stored in the cluster", hint
+            )
     return flags
 
 
@@ -229,7 +231,9 @@ def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]
         ready = [build for build in remaining if not waiting.intersection(_bases(build))]
         if not ready:
             at = f"services.{remaining[0].services[0]}.build.additional_contexts"
-            reading.errors.add(at, "is a cycle: each service builds upon the other")
+            reading.errors.add(
+                at, "circular dependency: the services use each other as build contexts"
+            )
             return ()
         # Services that share a build can make depends_on circular, so it is only a preference.
         ready = [build for build in ready if not waiting & _dependencies(reading, build)] or ready

@@ -122,8 +122,8 @@ def _is_swarm_file(deploy: ComposeSection) -> bool:
 def _note_attempts(section: ComposeSection, key: str) -> None:
     section.reading.note(
         section.at(key),
-        "counts restarts on one node; after them the task is tried on another node, as often as "
-        "reschedule.attempts says (x-cube: { reschedule: { attempts: 1 } })",
+        "limits restarts on one node; the container is then rescheduled on another node, up to "
+        "reschedule.attempts times (x-cube: { reschedule: { attempts: 1 } })",
         Weight.NOTE,
     )
 
@@ -156,7 +156,9 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
             group.put("update.on_failure", _FAILURE[action], table.at("failure_action"))
         elif action == "continue":
             table.reading.note(
-                table.at("failure_action"), "a rollout that fails is rolled back", Weight.NOTE
+                table.at("failure_action"),
+                "continue is not supported, so a failed rollout is rolled back",
+                Weight.NOTE,
             )
         elif action is not None:
             accepted = "accepted: pause, rollback, continue"
@@ -168,11 +170,13 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
         for key in ("parallelism", "delay", "monitor", "order", "max_failure_ratio"):
             if table.has(key) and table.raw(key) != update_config.get(key):
                 table.reading.note(
-                    table.at(key), "a rollback goes as update_config says", Weight.NOTE
+                    table.at(key), "is ignored, because rollbacks use update_config", Weight.NOTE
                 )
         if table.text("failure_action") == "continue":
             table.reading.note(
-                table.at("failure_action"), "a rollback that fails does not go on", Weight.NOTE
+                table.at("failure_action"),
+                "continue is not supported, so a failed rollback stops",
+                Weight.NOTE,
             )
 
 
@@ -182,7 +186,9 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
         match = _CONSTRAINT.fullmatch(item) if isinstance(item, str) and len(item) < 1024 else None
         if match is None:
             table.reading.errors.add(
-                path, f"{shown(item)} is not a constraint", "write node.labels.zone == east"
+                path,
+                f"{shown(item)} is not a valid constraint",
+                "use the form node.labels.zone == east",
             )
             continue
         attribute, operator, value = match[1], match[2], match[3]
@@ -198,7 +204,9 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             name = attribute
         elif attribute.startswith("engine.labels."):
             name = attribute.replace("engine", "node", 1)
-            table.reading.note(path, f"asks for {name}: cube node label NODE sets it")
+            table.reading.note(
+                path, f"is treated as {name}; set that label with cube node label NODE"
+            )
         if name is None:
             table.reading.errors.add(path, *_unknown_attribute_error(attribute))
             continue
@@ -221,7 +229,7 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
 
 def _unknown_attribute_error(name: str) -> tuple[str, str]:
     accepted = f"accepted: {', '.join(_ATTRIBUTES)}, node.role, node.labels.X"
-    return f"{shown(name)} is not an attribute", accepted
+    return f"{shown(name)} is not a supported attribute", accepted
 
 
 def read_platform(section: ComposeSection, group: GroupDraft) -> None:
@@ -231,7 +239,9 @@ def read_platform(section: ComposeSection, group: GroupDraft) -> None:
         return
     system, slash, _ = platform.partition("/")
     if slash and system != "linux":
-        section.error("platform", f"{shown(platform)}: nodes of Cube run Linux")
+        section.error(
+            "platform", f"{shown(platform)} is not supported, because Cube nodes run Linux"
+        )
         return
     if system == "linux":  # stored jobs have this constraint, and must still match their files
         existing = group.get("placement.constraints")
@@ -266,8 +276,9 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     if (runtime := section.text("runtime")) not in (None, "", "runc", "nvidia"):
         section.reading.note(
             section.at("runtime"),
-            f"{shown(runtime)} is not used, so any isolation that it adds is lost; tasks use the "
-            "engine's default runtime, which default-runtime in daemon.json sets",
+            f"{shown(runtime)} is ignored, so any isolation that it adds is lost; containers use "
+            "Docker Engine's default runtime, which you can change with default-runtime in "
+            "daemon.json",
             Weight.DANGER,
         )
 
@@ -291,7 +302,7 @@ def _quota(section: ComposeSection) -> int | None:
     """Convert cpu_quota, given in microseconds per cpu_period, to millicores."""
     quota, period = section.whole("cpu_quota"), section.whole("cpu_period")
     if period is not None and quota is None:
-        section.error("cpu_period", "requires cpu_quota", "write cpus")
+        section.error("cpu_period", "requires cpu_quota", "add cpu_quota, or use cpus instead")
     if quota is None or quota <= 0:
         return None
     if period is not None and not 1_000 <= period <= 1_000_000:
@@ -331,7 +342,7 @@ def _swap(section: ComposeSection, limit: int | None, group: GroupDraft) -> None
             group.put("docker.memory_swap", swap, section.at(key))
         return
     if not limit or memory_and_swap < limit:
-        section.error(key, "must be at least mem_limit, and mem_limit be given")
+        section.error(key, "requires mem_limit, and must be at least as large")
     elif memory_and_swap > limit:
         group.put("docker.memory_swap", memory_and_swap - limit, section.at(key))
 
@@ -354,13 +365,11 @@ def _gpus(section: ComposeSection, reserved: ComposeSection, group: GroupDraft) 
     if is_nvidia and not requested:
         group.put("docker.gpus", "all", section.at("runtime"))
     if len(requested) > 1:
-        requested[1][0].error(
-            "count", "is a second request for devices, and Cube makes one of GPUs"
-        )
+        requested[1][0].error("count", "only one device request is supported")
     for inner, must_name_gpu in requested[:1]:
         capabilities = inner.words("capabilities") or []
         if must_name_gpu and "gpu" not in capabilities:
-            inner.error("capabilities", "must name gpu: no other devices are reserved")
+            inner.error("capabilities", "must include gpu, because only GPUs can be reserved")
         ids, count = inner.words("device_ids"), inner.raw("count")
         if ids:
             group.put("docker.gpus", ",".join(ids), inner.at("device_ids"))

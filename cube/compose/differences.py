@@ -18,15 +18,16 @@ from cube.model.parsing.tree_reader import join, shown
 from cube.model.security.privileges import capability
 
 _DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
-_NAME_A_NODE = (
-    "name the node that has the files, or should have them, in deploy.placement.constraints"
-)
+_NAME_A_NODE = "use deploy.placement.constraints to select the node that should hold the files"
 _NODE_PATHS = f"each node has its own {{}}; {_NAME_A_NODE}"
 _SEPARATE_VOLUMES = (
-    "tasks on different nodes each have their own copy of {}; if they must share the data, use a "
-    "network volume, or name one node in deploy.placement.constraints"
+    "containers on different nodes each have their own copy of {}; if they must share the data, "
+    "use a network volume, or pin them to one node with deploy.placement.constraints"
 )
-_FIXED_ADDRESSES = "no task gets the addresses {}, which the project uses; write service names"
+_FIXED_ADDRESSES = (
+    "the project uses the addresses {}, but static addresses are not assigned; use service names "
+    "instead"
+)
 _METADATA = re.compile(r"169\.254\.169\.254|169\.254\.170\.2\b|metadata\.google\.internal")
 _SECOND_INTERFACE = re.compile(r"\beth[1-9]\b")
 _ADDRESS = re.compile(r"(?<![0-9.])[0-9]{1,3}(?:\.[0-9]{1,3}){3}(?:/[0-9]{1,2})?(?![0-9])")
@@ -92,15 +93,16 @@ def _note_restarts(reading: Reading, spec: JobSpec) -> None:
             continue
         if name in reading.one_shots:
             sentence = (
-                "a task runs once per version, not at every cube run; cube restart runs it again"
+                "the service runs once per version, not on every cube run; use cube restart to "
+                "run it again"
             )
             reading.note(path, sentence, Weight.NOTE)
         elif name in reading.without_restart and group.restart.policy == "always":
-            sentence = "with deploy but no restart, tasks restart after any exit, as in Swarm"
+            sentence = "deploy is set but restart is not, so containers restart after any exit, as in Swarm"
             reading.note(path, sentence, Weight.NOTE)
         elif name in reading.without_restart and is_deliberate:
             sentence = (
-                'without restart, a task that fails is restarted; restart: "no" prevents that'
+                'failed containers are restarted by default; set restart: "no" to prevent that'
             )
             reading.note(path, sentence, Weight.NOTE)
 
@@ -112,14 +114,14 @@ def _note_node_paths(reading: Reading, spec: JobSpec) -> None:
         if mount.source in _DOCKER_SOCKETS:
             reading.note(
                 at,
-                "through the Docker socket, a task sees only the containers of its own node; "
-                "name that node in deploy.placement.constraints, or write deploy.mode: global",
+                "the Docker socket shows only the containers on the same node; select that node "
+                "with deploy.placement.constraints, or set deploy.mode: global",
                 Weight.NOTE if _is_placed(group) else Weight.WARNING,
             )
         elif (mount.create or not is_system_path(mount.source)) and not _is_placed(group):
             path = shown(mount.source, 120)
-            stays = ": tasks stay on the one where they first run" if mount.create else ""
-            sentence = f"each node has a {path} of its own{stays}; {_NAME_A_NODE}"
+            stays = ", so containers stay on the node where they first run" if mount.create else ""
+            sentence = f"each node has its own {path}{stays}; {_NAME_A_NODE}"
             reading.note(at, sentence, topic=_NODE_PATHS, subject=path)
 
 
@@ -130,8 +132,8 @@ def _note_overlapping_directories(reading: Reading, spec: JobSpec) -> None:
         if mount.type is MountType.BIND and mount.source != "/":
             users.setdefault(mount.source, []).append((group, mount))
     topic = (
-        "those that mount {} or a part of it see the same files only on the same node; name one "
-        "node for all of them in deploy.placement.constraints"
+        "services that mount {} or a path inside it share files only if they run on the same "
+        "node; pin them all to one node with deploy.placement.constraints"
     )
     for source, ((group, mount), *_) in users.items():
         for directory in accumulate(source.split("/"), "{}/{}".format):  # it and its parents
@@ -168,7 +170,9 @@ def _note_separate_volumes(reading: Reading, spec: JobSpec) -> None:
         if not is_split or is_pinned or group.disposable:
             continue
         if any(file.copy_to == mount.target.rstrip("/") for file in group.mounts):
-            sentence = "tasks on different nodes do not see each other's changes to these files"
+            sentence = (
+                "containers on different nodes do not see each other's changes to these files"
+            )
             reading.note(at, sentence, Weight.NOTE)
         else:
             sentence = _SEPARATE_VOLUMES.format(f"the volume {mount.source}")
@@ -189,7 +193,8 @@ def _note_fixed_addresses(reading: Reading, texts: dict[str, str]) -> None:
                 if user := next((name for name in texts if pattern.search(texts[name])), ""):
                     reading.note(
                         join(join(join(path, "networks"), network), key),
-                        f"{user} names {address}, but no task gets this address; write {service} instead",
+                        f"{user} refers to {address}, but static addresses are not assigned; use "
+                        f"the name {service} instead",
                         Weight.DANGER,
                         _FIXED_ADDRESSES,
                         f"{address} ({service})",
@@ -207,8 +212,8 @@ def _note_subnets(reading: Reading, texts: dict[str, str], networks: object) -> 
                 if isinstance(word := pool.get(key), str) and word in named:
                     reading.note(
                         join(join("networks", network), "ipam"),
-                        f"{named[word]} names {word}, but tasks have other addresses; write "
-                        "the network_range that cube cluster settings shows",
+                        f"{named[word]} refers to {word}, but containers get addresses from a "
+                        "different range; use the network_range shown by cube cluster settings",
                         Weight.DANGER,
                     )
 
@@ -221,17 +226,21 @@ def _note_network_use(reading: Reading, spec: JobSpec, name: str, text: str) -> 
     if _METADATA.search(text) and not group.docker.metadata:
         reading.note(
             at,
-            "the cloud's metadata address is blocked; to use it, write x-cube: {docker: {metadata: "
+            "the cloud's metadata address is blocked; to use it, add x-cube: {docker: {metadata: "
             'true}}, and set allow = ["metadata"] on the nodes',
         )
     if len(group.networks) > 1 and (interface := _SECOND_INTERFACE.search(text)):
-        reading.note(at, f"there is no {interface[0]}; write eth0, which leads to all its networks")
+        reading.note(
+            at, f"the container has no {interface[0]}; use eth0, which reaches all of its networks"
+        )
     for network in group.networks:
         if network == spec.name or "_" in network or "." in network:
             continue
         for found in re.finditer(rf"(?<![\w.-])([\w-]+)\.{re.escape(network)}(?![\w.-])", text):
             if found[1] in reading.groups:
-                sentence = f"{found[0]} means a service of the job {network}; write {found[1]}"
+                sentence = (
+                    f"{found[0]} refers to a service of the job {network}; use {found[1]} instead"
+                )
                 reading.note(at, sentence, Weight.DANGER)
 
 
@@ -246,6 +255,6 @@ def _note_shared_resolver(reading: Reading, spec: JobSpec, name: str, group: Gro
     }:
         reading.note(
             reading.origin(f"groups.{name}.docker.network_mode"),
-            f"/etc/resolv.conf is not shared with {other}, so name lookups may bypass a VPN; mount "
-            "a file there that names the VPN's name server",
+            f"/etc/resolv.conf is not shared with {other}, so name lookups may bypass a VPN; "
+            "mount a resolv.conf that lists the VPN's name server",
         )

@@ -35,8 +35,8 @@ def note_discovery(reading: Reading) -> None:
             if not hosts.isdisjoint(names):
                 reading.note(
                     join(join(reading.services[service][0], "deploy"), "endpoint_mode"),
-                    f"{origin} asks DNS for the replicas of {service}, and gets one virtual "
-                    "address; write endpoint_mode: dnsrr to get the address of each",
+                    f"{origin} looks up the replicas of {service} in DNS, but gets a single "
+                    "virtual address; set endpoint_mode: dnsrr to get each replica's address",
                 )
 
 

@@ -56,7 +56,7 @@ def read_dotenv(
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
-        errors.add(path, f"is {len(data)} bytes long; at most {FILE_BYTES_MAX} are read")
+        errors.add(path, f"is {len(data)} bytes long; at most {FILE_BYTES_MAX} are accepted")
         return variables_read
     try:
         text = decoded(data)
@@ -72,14 +72,16 @@ def read_dotenv(
         number, counted = number + text.count("\n", counted, position), position
         location, line_end = f"{path}:{number}", _end(_LINE, text, position)
         if (match := (_RAW_NAME if is_raw else _NAME).match(text, position)) is None:
-            errors.add(location, f"{shown(text[position:line_end].rstrip())} is not NAME=VALUE")
+            errors.add(
+                location, f"{shown(text[position:line_end].rstrip())} is not in the form NAME=VALUE"
+            )
             position = line_end
             continue
         name, position = match[1], match.end()
         if match[2] is None:
             variables_read[name] = known.get(name)
             if assumed is not None and name not in known:
-                assumed.setdefault(name, f"{location} is left out")
+                assumed.setdefault(name, f"{location} is omitted")
             continue
         quote = text[position : position + 1]
         if is_raw:
@@ -91,13 +93,13 @@ def read_dotenv(
             unescape = _in_single_quotes if quote == "'" else _in_double_quotes
             value, position = _ESCAPE.sub(unescape, quoted[1]), quoted.end()
         else:
-            errors.add(location, f"has a {quote} without its end")
+            errors.add(location, f"is missing a closing {quote}")
             break
         if "$" in value and not is_raw and quote != "'":
             value = interpolation.text(location, value)
         variables_read[name] = assigned[name] = value
         if len(variables_read) > NAMES_MAX:
-            errors.add(path, f"has more than {NAMES_MAX} names")
+            errors.add(path, f"has more than {NAMES_MAX} variables")
             break
     if note is not None:
         interpolation.note_unset(note)

@@ -77,18 +77,21 @@ class ExtendsResolver:
         file, base_name = base
         if (file.name, base_name) in chain:
             self._errors.add(
-                extends_node.at, f"is a cycle: {_format_chain([*chain, (file.name, base_name)])}"
+                extends_node.at,
+                f"circular reference: {_format_chain([*chain, (file.name, base_name)])}",
             )
             return own
         if len(chain) > CHAIN_MAX:
-            self._errors.add(extends_node.at, f"is a chain of more than {CHAIN_MAX} services")
+            self._errors.add(
+                extends_node.at, f"the chain of extended services is longer than {CHAIN_MAX}"
+            )
             return own
         base_service = self._resolved(file, base_name, chain, opened)
         if not isinstance(base_service.value, dict):
             return own
         self._nodes += size(base_service) + size(own)
         if self._nodes > MERGED_NODES_MAX:
-            problem = "the file is too large once what services extend is written out"
+            problem = "the file is too large after resolving extends"
             self._errors.add(extends_node.at, problem)
             return own
         return merged_service(settled(base_service), own)
@@ -110,7 +113,7 @@ class ExtendsResolver:
         name = named.value
         if not isinstance(name, str):
             self._errors.add(
-                extends_node.at, "must name a service", "write extends: { service: NAME }"
+                extends_node.at, "must specify a service", "use extends: { service: NAME }"
             )
             return None
         file = extends_node.inner("file")

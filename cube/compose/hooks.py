@@ -43,7 +43,7 @@ def read_hooks(section: ComposeSection, group: GroupDraft) -> None:
     if group.get("docker.post_start"):
         section.reading.note(
             section.at("post_start"),
-            "if a hook fails, the task is stopped; let a hook that may fail exit with 0",
+            "if a hook fails, the container is stopped; make optional hooks exit with code 0",
         )
     if group.get("docker.pre_stop"):
         grace_ms = section.duration_ms("stop_grace_period")
@@ -52,8 +52,8 @@ def read_hooks(section: ComposeSection, group: GroupDraft) -> None:
         group.put("stop_timeout", f"{2 * grace_ms}ms", section.at("stop_grace_period"))
         section.reading.note(
             section.at("pre_stop"),
-            "the task is stopped even if the hooks fail or take more than "
-            f"{format_duration(grace_ms)}; stop_grace_period sets that limit",
+            "the container is stopped even if the hooks fail or take more than "
+            f"{format_duration(grace_ms)}; set stop_grace_period to change that limit",
         )
 
 
@@ -65,7 +65,7 @@ def _common_keys(hook: ComposeSection) -> dict[str, object]:
         if value is not None or name in variables:
             env[name] = variables[name] if value is None else value
         else:
-            hook.reading.assumed.setdefault(name, f"it is left out of {hook.at('environment')}")
+            hook.reading.assumed.setdefault(name, f"it is omitted from {hook.at('environment')}")
     keys = {
         "command": hook.argv("command"),
         "user": hook.text("user"),
@@ -90,9 +90,11 @@ def add_pre_start_groups(
         suffix = f"-pre-start-{number}"
         group = GroupDraft(reading, name[: NAME_CHARS_MAX - len(suffix)].rstrip("-") + suffix)
         if is_process(section):
-            reading.errors.add(path, "requires a container", "use a service and depends_on")
+            reading.errors.add(
+                path, "requires a container", "use a separate service and depends_on instead"
+            )
         elif group.name in taken or reading.get(("groups", group.name)) is not None:
-            problem = f"would be called {group.name} in Cube, and that name is taken"
+            problem = f"would be named {group.name} in Cube, but that name is already in use"
             reading.errors.add(path, problem, "rename one of the services")
         else:
             _fill(group, service, ComposeSection(reading, path, "pre_start", item))

@@ -50,8 +50,13 @@ _WEB_ASSET_SUFFIXES = (
     ".woff",
     ".woff2",
 )
-_VOLUMES = "what tasks write to {} is kept in volumes, not in this directory; see cube volume ls"
-_WIDENED = "all users of the container can read {}, not only a group; chmod 600 prevents that"
+_VOLUMES = (
+    "data that containers write to {} is stored in volumes, not in the project directory; see "
+    "cube volume ls"
+)
+_WIDENED = (
+    "all users in the container can read {}, not just its group; use chmod 600 to prevent that"
+)
 READ_ALL = 0o444
 _OTHERS_READ = 0o044
 # A temporary key that marks the per-file mounts generated for a directory. It is removed once all
@@ -98,7 +103,7 @@ def mounts_of(
         reading.note(
             at,
             f"does not show the data in {shown(min(inner))}, because an application's job cannot "
-            f"nest volumes; to share it, let all services mount {shown(path)}",
+            f"nest volumes; to share it, mount {shown(path)} in all services",
             Weight.DANGER,
         )
         inner = {}
@@ -107,14 +112,18 @@ def mounts_of(
         if path in reading.copied_for_each and one["type"] == "volume":
             one["source"] = name = own_copy_name(str(one["source"]), group)
             if (other := reading.volumes.setdefault(name, path)) != path:
-                reading.errors.add(at, f"would be the volume {name}, as {shown(other)} is")
+                reading.errors.add(
+                    at, f"maps to the volume {name}, which is already used for {shown(other)}"
+                )
     for other, name in inner.items():
         target = posixpath.join(str(mount["target"]), name)
         deeper = tuple(n.removeprefix(f"{name}/") for n in inner.values() if _is_below(n, name))
         parts = _own_mounts(reading, at, {**mount, "target": target}, other, deeper)
         mounts += [{**part, _NESTED: target} for part in parts]
-        sentence = f"{shown(other)} is mounted inside it, so it cannot be renamed or removed"
-        topic = "{} are mounted inside other paths, so tasks cannot rename or remove them"
+        sentence = (
+            f"{shown(other)} is mounted inside this path, so containers cannot rename or remove it"
+        )
+        topic = "{} are mounted inside other paths, so containers cannot rename or remove them"
         reading.note(at, sentence, Weight.NOTE, topic, shown(other))
     return mounts
 
@@ -167,9 +176,10 @@ def _own_mounts(
         if not inner:
             reading.note(
                 at,
-                f"there is no {shown(path)} in {reading.inputs.directory}, so it is an empty "
-                "directory; create it, or remove the mount",
-                topic="{} do not exist, so they are empty directories; create them, or remove the mounts",
+                f"{shown(path)} does not exist in {reading.inputs.directory}, so an empty "
+                "directory is mounted; create it, or remove the mount",
+                topic="{} do not exist, so empty directories are mounted; create them, or remove "
+                "the mounts",
                 subject=shown(path),
             )
         return [{**cover[0], "read_only": not inner}]
@@ -184,10 +194,10 @@ def _own_mounts(
         more = f" and {len(empty) - 1} more" if len(empty) > 1 else ""
         reading.note(
             at,
-            f"empty directories are left out: {shown(f'{path}/{empty[0]}')}{more}; "
-            "add a file such as .gitkeep to those that tasks need",
-            topic="empty directories in {} are left out; add a file such as .gitkeep to those "
-            "that tasks need",
+            f"empty directories are skipped: {shown(f'{path}/{empty[0]}')}{more}; add a file such "
+            "as .gitkeep to any that the service needs",
+            topic="empty directories in {} are skipped; add a file such as .gitkeep to any that the "
+            "service needs",
             subject=shown(path),
         )
     if not files and not mounted.trouble and not mounted.is_large:
@@ -197,8 +207,8 @@ def _own_mounts(
     if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):
         reading.note(
             at,
-            f"{shown(path)} is a copy: it does not show what tasks write to its directory; "
-            "remove :ro if it must",
+            f"{shown(path)} is mounted as a copy, so it does not reflect what containers write to "
+            "its directory; remove :ro to see their changes",
         )
     if mounted.trouble:
         return _imported(reading, at, mount, path, mounted.trouble)
@@ -254,15 +264,21 @@ def _imported(
     """Mount the volume into which a directory was imported, or say how to import it."""
     name, mounted = path_name(reading.project, path), reading.inputs.mounted[path]
     absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
-    hint = f"put it into the image, or write {absolute_path}:{mount['target']} to use a node's copy"
+    hint = (
+        f"add it to the image, or mount {absolute_path}:{mount['target']} to use a copy on the node"
+    )
     if mounted is not None and "" not in mounted.files:
         if name in reading.inputs.volumes and reading.volumes.setdefault(name, path) == path:
-            problem = f"{shown(path)} {trouble}, so it is not sent; tasks use the volume {name}"
+            problem = (
+                f"{shown(path)} {trouble}, so it is not uploaded; containers use the volume {name}"
+            )
             reading.note(at, problem, Weight.DANGER)
             return [{**mount, "type": "volume", "source": name}]
         command = f"cube volume import {name} {shlex.quote(absolute_path)}"
-        hint = f"for data, first run {command}; otherwise {hint}"
-    reading.errors.add(at, f"{shown(path)} {trouble}, so it cannot travel with the job", hint)
+        hint = f"if it contains data, first run {command}; otherwise {hint}"
+    reading.errors.add(
+        at, f"{shown(path)} {trouble}, so it cannot be uploaded with the project", hint
+    )
     return []
 
 
@@ -272,15 +288,20 @@ def _volume(
     name = path_name(reading.project, path) + (FILE_VOLUME_SUFFIX if files and "" in files else "")
     other = reading.volumes.setdefault(name, path)
     if other != path:
-        reading.errors.add(at, f"would be the volume {name}, as {shown(other)} is", "NAME:/path")
+        reading.errors.add(
+            at,
+            f"maps to the volume {name}, which is already used for {shown(other)}",
+            "use a named volume (NAME:/path)",
+        )
         return []
     if not files:
-        sentence = f"{shown(path)} has no files yet: its data is in the volume {name}"
+        sentence = f"{shown(path)} has no files yet; its data is stored in the volume {name}"
         reading.note(at, sentence, Weight.NOTE, _VOLUMES, shown(path))
     elif not mount.get("read_only") and path not in reading.copied_for_each:
         reading.note(
             at,
-            f"{shown(path)} is copied into the volume {name}, which keeps what tasks write to it",
+            f"{shown(path)} is copied into the volume {name}, which stores any changes that "
+            "containers make",
             Weight.NOTE,
             _VOLUMES,
             shown(path),

@@ -78,7 +78,7 @@ class Interpolation:
         try:
             if len(text) > VALUE_CHARS_MAX:
                 raise _InterpolationError(
-                    f"is {len(text)} characters long; at most {VALUE_CHARS_MAX} are read"
+                    f"is {len(text)} characters long; at most {VALUE_CHARS_MAX} are accepted"
                 )
             result = self._substitute(path, text, 0)
         except _InterpolationError as bad:
@@ -87,7 +87,7 @@ class Interpolation:
         self._chars += len(result)
         if self._chars > CHARS_MAX:
             self._errors.add(
-                path, "the values of this file are too long once variables are replaced"
+                path, "the values in this file are too long after variable substitution"
             )
             return ""
         if self._used:
@@ -102,7 +102,7 @@ class Interpolation:
 
     def _substitute(self, path: str, text: str, depth: int) -> str:
         if depth > NESTED_MAX:
-            raise _InterpolationError(f"has defaults nested more than {NESTED_MAX} deep")
+            raise _InterpolationError(f"has defaults nested more than {NESTED_MAX} levels deep")
         parts: list[str] = []
         position = chars = 0
         while (dollar := text.find("$", position)) >= 0:
@@ -112,7 +112,7 @@ class Interpolation:
             chars += len(part)
             # check early, because a short text could expand enough to exhaust memory
             if chars > CHARS_MAX:
-                raise _InterpolationError("is too long once its variables are replaced")
+                raise _InterpolationError("is too long after variable substitution")
         parts.append(text[position:])
         return "".join(parts)
 
@@ -127,20 +127,20 @@ class Interpolation:
             return "$", start
         if name is None:
             raise _InterpolationError(
-                f"{shown(text)} has a ${{ that begins no variable", "write $$ for a dollar sign"
+                f"{shown(text)} has no variable name after ${{", "use $$ for a literal dollar sign"
             )
         if not braced:
             return self._value(path, name[0]), name.end()
         end = _closing_brace(text, start)
         if end < 0:
-            raise _InterpolationError(f"{shown(text)} has a ${{ without its }}")
+            raise _InterpolationError(f"{shown(text)} is missing a closing }}")
         rest = text[name.end() : end]
         if not rest:
             return self._value(path, name[0]), end + 1
         operator = next((candidate for candidate in _OPERATORS if rest.startswith(candidate)), "")
         if not operator:
             raise _InterpolationError(
-                f"{shown('${' + name[0] + rest + '}')} is not a variable",
+                f"{shown('${' + name[0] + rest + '}')} is not a valid variable reference",
                 "accepted: ${VAR} ${VAR:-default} ${VAR-default} ${VAR:?error} ${VAR?error} "
                 "${VAR:+other} ${VAR+other}",
             )
@@ -163,14 +163,14 @@ class Interpolation:
                     return self._use(name, str(value))
                 message = self._substitute(path, operand, depth + 1) or "a value is required"
                 raise _InterpolationError(
-                    f"{name} is not set: {message[:200]}", f"set {name}, or write it into .env"
+                    f"{name} is not set: {message[:200]}", f"set {name}, or add it to .env"
                 )
 
     def _value(self, path: str, name: str) -> str:
         if self._variables is None:
             raise _InterpolationError(
                 f"{name} is not set: the API has no environment",
-                "send the variables with the file, or let `cube run` read it",
+                "send the variables with the file, or deploy with `cube run FILE`",
             )
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)

@@ -57,193 +57,239 @@ def _refused(words: str, hint: str = "", *neutral: object) -> Key:
 
 # The top-level sections whose entries are imported from an included compose file.
 KINDS = ("services", "networks", "volumes", "secrets", "configs", "models")
-_NO_WINDOWS = "is for Windows, where Cube does not run"
-_NO_ADDRESS = "Cube gives tasks their addresses: others find the service by its name"
-_SINGLE_INTERFACE = (
-    "nothing: tasks have one interface, and reach all networks of the service through it"
+_NO_WINDOWS = "applies only to Windows, which Cube does not support"
+_NO_ADDRESS = "Cube assigns container addresses itself; connect to the service by name"
+_SINGLE_INTERFACE = "no effect: a container reaches all of its networks through a single interface"
+_NO_REAL_TIME = (
+    "real-time scheduling is not supported; use deploy.resources.reservations.cpus instead"
 )
-_NO_REAL_TIME = "real-time scheduling is not set; write deploy.resources.reservations.cpus instead"
-_NO_LABELS = "labels of this are not kept"
+_NO_LABELS = "these labels are not stored"
 _STORED = (
-    "Cube keeps secrets and configs itself",
-    "file, environment or external: true",
+    "external drivers are not supported, because Cube stores secrets and configs itself",
+    "use file, environment or external: true",
 )
 
 TOP = {
-    "version": _honoured("nothing: the specification has made it obsolete"),
+    "version": _honoured("no effect: obsolete in the Compose specification"),
     "name": _honoured(
-        "the job's name, unless --project or COMPOSE_PROJECT_NAME sets it; else the directory's name"
+        "the job's name; defaults to the directory name. --project and COMPOSE_PROJECT_NAME "
+        "override it"
     ),
-    "include": _honoured("what other files have, each a project of its own; the API reads none"),
+    "include": _honoured(
+        "loads each file as a separate project and adds its definitions; not available through "
+        "the API"
+    ),
     "services": _honoured("the job's groups"),
-    "models": _refused("are run by Docker Model Runner", "run the model as a service of its own"),
-    "networks": _honoured("words of `networks`: services that share one reach each other by name"),
-    "volumes": _honoured("the names of mounts"),
-    "secrets": _honoured("secrets that the cluster keeps; `cube run` stores what is not external"),
-    "configs": _honoured("configs that the cluster keeps; `cube run` stores what is not external"),
-    "x-cube": _honoured("type, priority, meta, cron and name of the job, as in a job file"),
+    "models": _refused(
+        "Docker Model Runner is not supported", "run the model as a separate service"
+    ),
+    "networks": _honoured(
+        "the names in each group's `networks`; services on the same network reach each other by name"
+    ),
+    "volumes": _honoured("named volumes that services can mount"),
+    "secrets": _honoured(
+        "secrets stored in the cluster; `cube run` uploads those that are not external"
+    ),
+    "configs": _honoured(
+        "configs stored in the cluster; `cube run` uploads those that are not external"
+    ),
+    "x-cube": _honoured("the job's type, priority, meta, cron and name, as in a job file"),
 }
 
 SERVICE = {
-    "annotations": _warned("are not passed to the engine; write labels instead"),
-    "attach": _noted("cube run shows how tasks become healthy; cube logs shows what they print"),
+    "annotations": _warned("annotations are not passed to Docker Engine; use labels instead"),
+    "attach": _noted("cube run does not attach to containers; use cube logs to see their output"),
     "blkio_config": _warned(
-        "limits of block devices are not set; limit disk traffic in the program"
+        "block I/O limits are not applied; limit disk I/O in the application instead"
     ),
     "build": _honoured(
-        "`cube run --build` builds the image and sends it to the cluster, which has to have it without "
-        "--build; without `image` it is called PROJECT-SERVICE"
+        "`cube run --build` builds the image and pushes it to the cluster; without --build, the "
+        "image must already be in the cluster. `image` defaults to PROJECT-SERVICE"
     ),
     "cap_add": _honoured("docker.cap_add"),
     "cap_drop": _honoured("docker.cap_drop"),
     "cgroup": _honoured("docker.cgroup: private, host"),
-    "cgroup_parent": _warned("is not set; limit each service with deploy.resources instead"),
+    "cgroup_parent": _warned("is ignored; limit each service with deploy.resources instead"),
     "command": _honoured(
-        "command; text is split into words and ends at `;`, `&`, `|`, `<` or `>`, because no shell runs it"
+        "command; a string is not run by a shell, so it is split into words and truncated at `;`, "
+        "`&`, `|`, `<` or `>`"
     ),
-    "configs": _honoured("mounts of type config, at /NAME without a target"),
-    "container_name": _honoured("aliases; the container itself is called as its task"),
+    "configs": _honoured("mounts of type config; the default target is /NAME"),
+    "container_name": _honoured("aliases; the container itself is named after its task"),
     "cpu_count": _noted(_NO_WINDOWS),
     "cpu_percent": _noted(_NO_WINDOWS),
-    "cpu_period": _honoured("with cpu_quota: resources.cpu_max"),
-    "cpu_quota": _honoured("divided by cpu_period: resources.cpu_max"),
+    "cpu_period": _honoured("resources.cpu_max, together with cpu_quota"),
+    "cpu_quota": _honoured("resources.cpu_max, calculated as cpu_quota divided by cpu_period"),
     "cpu_rt_period": _warned(_NO_REAL_TIME),
     "cpu_rt_runtime": _warned(_NO_REAL_TIME),
-    "cpu_shares": _warned("is not set; write deploy.resources.reservations.cpus instead", 0, 1024),
-    "cpus": _honoured("resources.cpu_max, as deploy.resources.limits.cpus"),
-    "cpuset": _warned("tasks are not tied to processors; cpus sets a limit"),
+    "cpu_shares": _warned("is ignored; use deploy.resources.reservations.cpus instead", 0, 1024),
+    "cpus": _honoured("resources.cpu_max; same as deploy.resources.limits.cpus"),
+    "cpuset": _warned("containers are not pinned to CPUs; use cpus to limit CPU usage"),
     "credential_spec": _refused(_NO_WINDOWS),
-    "depends_on": _honoured("depends_on; it applies to the first start and to updates"),
+    "depends_on": _honoured("depends_on; applies to the first start and to updates"),
     "deploy": _honoured("count, resources, restart, update and placement: see below"),
-    "develop": _noted("only docker compose watch reads it"),
+    "develop": _noted("is used only by docker compose watch"),
     "device_cgroup_rules": _honoured("docker.device_cgroup_rules"),
     "devices": _honoured("docker.devices"),
     "dns": _honoured("docker.dns; loopback addresses are treated differently, with a warning"),
     "dns_opt": _honoured("docker.dns_opt"),
     "dns_search": _honoured("docker.dns_search"),
     "domainname": _honoured("docker.domainname"),
-    "entrypoint": _honoured("entrypoint; an empty one removes the image's"),
-    "env_file": _honoured("env; `cube run` reads the file, environment wins over it"),
-    "environment": _honoured("env; a name without a value has that of the environment of cube run"),
-    "expose": _honoured(
-        "nothing: services that share a network reach each other on every port; without `ports`, where "
-        "`x-cube.ingress` leads to"
+    "entrypoint": _honoured("entrypoint; an empty value clears the image's entrypoint"),
+    "env_file": _honoured(
+        "env; `cube run` reads the file, and `environment` takes precedence over it"
     ),
-    "extends": _honoured("what the service is merged over, of this file or of another one"),
+    "environment": _honoured(
+        "env; a variable without a value is read from the environment of `cube run`"
+    ),
+    "expose": _honoured(
+        "the target port for `x-cube.ingress` if the service has no `ports`; otherwise no effect, "
+        "because services on the same network can reach each other on every port"
+    ),
+    "extends": _honoured("inherits the settings of a service in the same file or in another file"),
     "external_links": _honoured("links; the other service must share a network with this one"),
     "extra_hosts": _honoured("docker.extra_hosts"),
     "gpus": _honoured("docker.gpus"),
     "group_add": _honoured("docker.group_add"),
     "healthcheck": _honoured(
-        "a check of type exec that restarts nothing; without it, the image's HEALTHCHECK"
+        "a check of type exec that does not restart the container; defaults to the image's "
+        "HEALTHCHECK"
     ),
     "hostname": _honoured(
         "docker.hostname, which other services can resolve; Swarm's placeholders are expanded"
     ),
     "image": _honoured("image"),
-    "init": _honoured("docker.init; without it off, as images with an init of their own need it"),
+    "init": _honoured(
+        "docker.init; off by default, because some images run their own init as PID 1"
+    ),
     "ipc": _honoured("docker.ipc: private, shareable, none, host"),
     "isolation": _noted(_NO_WINDOWS),
-    "label_file": _honoured("docker.labels; `cube run` reads the file, labels wins over it"),
-    "labels": _honoured("docker.labels; routes for Traefik or Caddy also become `ingress`"),
-    "links": _honoured("depends_on; `db:x` is also one of the links"),
-    "logging": _honoured("see below"),
-    "mac_address": _refused("a MAC address is not set"),
-    "mem_limit": _honoured("resources.memory_max; without it there is no limit"),
-    "mem_reservation": _honoured("resources.memory"),
-    "mem_swappiness": _warned("the host's swappiness applies; memswap_limit limits swap"),
-    "memswap_limit": _honoured(
-        "docker.memory_swap, minus the memory limit; by default twice that limit"
+    "label_file": _honoured(
+        "docker.labels; `cube run` reads the file, and `labels` takes precedence over it"
     ),
-    "models": _refused("are run by Docker Model Runner", "run the model as a service of its own"),
+    "labels": _honoured("docker.labels; routes for Traefik or Caddy also become `ingress`"),
+    "links": _honoured(
+        "depends_on; an entry with an alias, such as `db:x`, is also added to links"
+    ),
+    "logging": _honoured("see below"),
+    "mac_address": _refused("custom MAC addresses are not supported"),
+    "mem_limit": _honoured("resources.memory_max; unlimited by default"),
+    "mem_reservation": _honoured("resources.memory"),
+    "mem_swappiness": _warned(
+        "is ignored, so the host's swappiness applies; use memswap_limit to limit swap"
+    ),
+    "memswap_limit": _honoured(
+        "docker.memory_swap, after subtracting the memory limit; defaults to twice the memory limit"
+    ),
+    "models": _refused(
+        "Docker Model Runner is not supported", "run the model as a separate service"
+    ),
     "network_mode": _honoured(
         "docker.network_mode: bridge, host, none, an existing network, service:NAME"
     ),
-    "networks": _honoured("networks; those of the file are called PROJECT_NAME"),
-    "oom_kill_disable": _warned("a task that exceeds its memory limit is killed; raise mem_limit"),
-    "oom_score_adj": _warned("is not set; reserve memory with mem_reservation instead", 0),
+    "networks": _honoured("networks; a network defined in the file is named PROJECT_NAME"),
+    "oom_kill_disable": _warned(
+        "a container that exceeds its memory limit is always killed; raise mem_limit instead"
+    ),
+    "oom_score_adj": _warned("is ignored; reserve memory with mem_reservation instead", 0),
     "pid": _honoured("docker.pid: host"),
-    "pids_limit": _honoured("resources.pids; up to 32,768 by default, and -1 lifts the limit"),
+    "pids_limit": _honoured("resources.pids; up to 32,768 by default, and -1 means unlimited"),
     "platform": _honoured("docker.platform"),
     "ports": _honoured(
-        "ports, each called as its port in the container: CUBE_ADDR_8080; "
-        'without a host port, `host = "any"`'
+        "ports, each named after its container port, as in CUBE_ADDR_8080; an entry without a "
+        'host port gets `host = "any"`'
     ),
     "post_start": _honoured("docker.post_start"),
-    "pre_start": _honoured("a one_shot group for each hook, called SERVICE-pre-start-N"),
+    "pre_start": _honoured("a one_shot group for each hook, named SERVICE-pre-start-N"),
     "pre_stop": _honoured("docker.pre_stop; stop_timeout is twice the stop_grace_period"),
     "privileged": _honoured("docker.privileged"),
     "profiles": _honoured(
-        "services none of whose profiles is active (--profile, COMPOSE_PROFILES) are left out"
+        "the service runs only if one of its profiles is active (--profile, COMPOSE_PROFILES)"
     ),
-    "provider": _refused("is run by a plugin of Docker Compose"),
-    "pull_policy": _honoured("docker.pull: always, never, missing; by age: always (see images.md)"),
-    "pull_refresh_after": _remarked("images are not pulled again by age"),
+    "provider": _refused("Docker Compose provider plugins are not supported"),
+    "pull_policy": _honoured(
+        "docker.pull: always, never, missing; time-based policies are treated as always (see "
+        "images.md)"
+    ),
+    "pull_refresh_after": _remarked("time-based image pulls are not supported"),
     "read_only": _honoured("docker.read_only"),
     "restart": _honoured(
-        "restart.policy and attempts; without it on-failure, or never if others wait for it to complete"
+        "restart.policy and restart.attempts; defaults to on-failure, or to never if other "
+        "services wait for this one to complete"
     ),
     "runtime": _honoured("nvidia: docker.gpus = all; any other runtime is ignored with a warning"),
-    "scale": _honoured("count, as deploy.replicas"),
-    "secrets": _honoured("mounts of type secret, at /run/secrets/NAME without a target"),
+    "scale": _honoured("count; same as deploy.replicas"),
+    "secrets": _honoured("mounts of type secret; the default target is /run/secrets/NAME"),
     "security_opt": _honoured(
-        "docker.security_opt; without no-new-privileges, docker.new_privileges"
+        "docker.security_opt; docker.new_privileges is enabled unless no-new-privileges is listed"
     ),
     "shm_size": _honoured("docker.shm_size"),
     "stdin_open": _honoured("docker.stdin_open"),
     "stop_grace_period": _honoured("stop_timeout"),
-    "stop_signal": _honoured("stop_signal; without it, the image's STOPSIGNAL"),
-    "storage_opt": _warned("options of the storage driver are not set; set them in daemon.json"),
+    "stop_signal": _honoured("stop_signal; defaults to the image's STOPSIGNAL"),
+    "storage_opt": _warned("storage driver options are ignored; set them in daemon.json"),
     "sysctls": _honoured("docker.sysctls"),
     "tmpfs": _honoured("mounts of type tmpfs"),
     "tty": _honoured("docker.tty"),
     "ulimits": _honoured("ulimits"),
-    "use_api_socket": _refused("tasks get no access to the engine"),
+    "use_api_socket": _refused("containers are not given access to the Docker API"),
     "user": _honoured("user"),
     "userns_mode": _honoured("docker.userns_mode: host"),
     "uts": _honoured("docker.uts: host"),
-    "volumes": _honoured("mounts; for paths beside the file, what lies there decides: see above"),
+    "volumes": _honoured(
+        "mounts; a relative path is handled according to its contents (see above)"
+    ),
     "volumes_from": _honoured("the mounts that the file lists for the other service"),
     "working_dir": _honoured("working_dir"),
-    "x-cube": _honoured("any key of a group of a job file; it wins"),
+    "x-cube": _honoured("any group key from a job file; takes precedence over the compose keys"),
 }
 
 DEPLOY = {
     "endpoint_mode": _honoured(
-        "endpoint_mode; without it, the name of a service with several replicas has one virtual address"
+        "endpoint_mode; by default, the name of a service with several replicas resolves to one "
+        "virtual address"
     ),
-    "labels": _noted("are not kept, but routes for Traefik or Caddy in them become `ingress`"),
+    "labels": _noted(
+        "these labels are not stored, but Traefik and Caddy routes in them are converted to `ingress`"
+    ),
     "mode": _honoured(
-        "the job's type: global is system, replicated-job is batch. Where services differ: `everywhere` "
-        "(global, global-job) and `one_shot` (replicated-job, global-job) of the group"
+        "the job's type: global becomes system, and replicated-job becomes batch. If services use "
+        "different modes, it sets the group's `everywhere` (global, global-job) and `one_shot` "
+        "(replicated-job, global-job)"
     ),
     "placement": _honoured("placement"),
     "replicas": _honoured("count, unless `x-cube.autoscale` is set"),
     "resources": _honoured("resources"),
     "restart_policy": _honoured("restart"),
-    "rollback_config": _honoured("nothing: a rollback follows update_config; a note if it differs"),
+    "rollback_config": _honoured(
+        "no effect: rollbacks use update_config, and a note is printed if the two differ"
+    ),
     "update_config": _honoured("update"),
 }
 
 UPDATE = {
     "delay": _honoured("update.min_healthy, if it is longer than monitor or its default of 10s"),
     "failure_action": _honoured("update.on_failure: pause or rollback"),
-    "max_failure_ratio": _remarked("a rollout fails when one task has no restarts left", 0, "0"),
+    "max_failure_ratio": _remarked(
+        "a rollout fails as soon as one container runs out of restart attempts", 0, "0"
+    ),
     "monitor": _honoured("update.min_healthy"),
     "order": _honoured("update.order"),
-    "parallelism": _honoured("update.parallelism; 0 is all at once"),
+    "parallelism": _honoured("update.parallelism; 0 updates all replicas at once"),
 }
 
 _BUILD = {
-    "additional_contexts": _honoured("--build-context; service:NAME is what that service builds"),
-    "args": _honoured("--build-arg; a name without a value has that of the environment"),
+    "additional_contexts": _honoured(
+        "--build-context; service:NAME refers to the image that the named service builds"
+    ),
+    "args": _honoured("--build-arg; an argument without a value is read from the environment"),
     "cache_from": _honoured("--cache-from"),
     "cache_to": _honoured(
         "--cache-to, for type=local and type=inline; remote caches are ignored with a warning"
     ),
-    "context": _honoured("the directory or the address that is built; `.` without it"),
-    "dockerfile": _honoured("--file, from the context"),
-    "dockerfile_inline": _honoured("the Dockerfile itself"),
+    "context": _honoured("the directory or URL to build from; defaults to `.`"),
+    "dockerfile": _honoured("--file, relative to the context"),
+    "dockerfile_inline": _honoured("the contents of the Dockerfile"),
     "entitlements": _honoured("--allow"),
     "extra_hosts": _honoured("--add-host"),
     "isolation": _noted(_NO_WINDOWS),
@@ -252,40 +298,46 @@ _BUILD = {
     "no_cache": _honoured("--no-cache"),
     "no_cache_filter": _honoured("--no-cache-filter"),
     "platforms": _honoured(
-        "--platform, unless the service has `platform`; by default, those of the nodes"
+        "--platform, unless the service has `platform`; defaults to the platforms of the nodes"
     ),
-    "privileged": _warned("a build is not privileged; entitlements may help"),
+    "privileged": _warned("privileged builds are not supported; try entitlements instead"),
     "provenance": _honoured("--provenance"),
     "pull": _honoured("--pull"),
     "sbom": _honoured("--sbom"),
-    "secrets": _honoured("--secret, for those with file or environment"),
+    "secrets": _honoured("--secret, for secrets defined with file or environment"),
     "shm_size": _honoured("--shm-size"),
     "ssh": _honoured("--ssh"),
-    "tags": _honoured("--tag: more names in this machine's engine"),
+    "tags": _honoured("--tag; the additional tags exist only in the local Docker Engine"),
     "target": _honoured("--target"),
     "ulimits": _honoured("--ulimit"),
 }
 
 _DEVICE_REQUEST = {
-    "capabilities": _honoured("gpu and what belongs to it"),
+    "capabilities": _honoured("gpu and related capabilities"),
     "count": _honoured("docker.gpus"),
     "device_ids": _honoured("docker.gpus"),
-    "driver": _refused("of these, only nvidia is known", "", "nvidia"),
-    "options": _refused("options of GPUs are not passed on"),
+    "driver": _refused("only the nvidia driver is supported", "", "nvidia"),
+    "options": _refused("GPU driver options are not supported"),
 }
 _FILE_REFERENCE = {
-    key: _honoured(f"{key} of the mount") for key in ("source", "target", "uid", "gid", "mode")
+    key: _honoured(f"the mount's {key}") for key in ("source", "target", "uid", "gid", "mode")
 }
 _FILE_SOURCE = {
-    "name": _honoured("its name in the cluster; without it PROJECT_NAME, of an external one NAME"),
-    "content": _honoured("its value, which `cube run` stores"),
-    "environment": _honoured("a variable of the environment of `cube run`, which stores its value"),
-    "file": _honoured("a file that `cube run` stores; a change of it rolls out"),
-    "external": _honoured("it is in the cluster already: cube secret set, cube config set"),
+    "name": _honoured("the name in the cluster; defaults to PROJECT_NAME, or to NAME if external"),
+    "content": _honoured("the value, which `cube run` stores in the cluster"),
+    "environment": _honoured(
+        "an environment variable whose value `cube run` stores in the cluster"
+    ),
+    "file": _honoured(
+        "a file that `cube run` stores in the cluster; deploying a changed file starts a rollout"
+    ),
+    "external": _honoured(
+        "must already exist in the cluster; create it with `cube secret set` or `cube config set`"
+    ),
     "labels": _noted(_NO_LABELS),
     "driver": _refused(*_STORED),
     "driver_opts": _refused(*_STORED),
-    "template_driver": _refused("values are mounted as they are"),
+    "template_driver": _refused("templates are not supported; values are mounted unchanged"),
 }
 
 SECTIONS: dict[str, dict[str, Key]] = {
@@ -308,14 +360,15 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "deploy.resources.limits": {
         "cpus": _honoured("resources.cpu_max"),
-        "memory": _honoured("resources.memory_max; without it there is no limit"),
+        "memory": _honoured("resources.memory_max; unlimited by default"),
         "pids": _honoured("resources.pids"),
     },
     "deploy.resources.reservations": {
         "cpus": _honoured("resources.cpu"),
         "devices": _honoured("docker.gpus"),
         "generic_resources": _refused(
-            "nodes have no resources of that kind", "label nodes, and use placement.constraints"
+            "generic resources are not supported",
+            "label the nodes and use deploy.placement.constraints",
         ),
         "memory": _honoured("resources.memory"),
     },
@@ -328,18 +381,21 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "deploy.update_config": UPDATE,
     "deploy.rollback_config": {
-        key: _honoured("as update_config; a note if it differs") for key in UPDATE
+        key: _honoured(
+            "no effect: the value from update_config is used, and a note is printed if the two differ"
+        )
+        for key in UPDATE
     },
     "depends_on": {
         "condition": _honoured(
-            "service_started, the default: depends_on_started; service_completed_successfully: "
-            "the other service is one_shot"
+            "service_started (the default) becomes depends_on_started; "
+            "service_completed_successfully makes the other service one_shot"
         ),
         "required": _honoured(
-            "false: a service that is left out by its profiles is not waited for"
+            "if false, the dependency is skipped when none of its profiles is active"
         ),
         "restart": _warned(
-            "a task keeps running when its dependency is replaced; use cube restart"
+            "a container is not restarted when its dependency is replaced; use cube restart"
         ),
     },
     "devices": {
@@ -348,30 +404,39 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "target": _honoured("docker.devices"),
     },
     "env_file": {
-        "format": _honoured("raw: values as they stand"),
+        "format": _honoured("with raw, values are read verbatim"),
         "path": _honoured("env"),
-        "required": _honoured("false: the file may be missing"),
+        "required": _honoured("if false, the file may be missing"),
     },
     "extends": {
-        "file": _honoured("the file it is in, from the directory of the file that says so"),
-        "service": _honoured("what the service is merged over"),
+        "file": _honoured(
+            "the file that defines the base service, relative to the file that contains `extends`"
+        ),
+        "service": _honoured("the base service to inherit from"),
     },
     "gpus": _DEVICE_REQUEST,
     "include": {
-        "env_file": _honoured("variables of what is included; without it, .env in its directory"),
-        "path": _honoured("the file; of several, each is merged over those before it"),
-        "project_directory": _honoured("to which its paths are relative; else the file's own"),
+        "env_file": _honoured(
+            "variables for the included project; defaults to .env in its directory"
+        ),
+        "path": _honoured("the file to include; in a list, later files override earlier ones"),
+        "project_directory": _honoured(
+            "the base directory for relative paths; defaults to the included file's directory"
+        ),
     },
     "healthcheck": {
-        "disable": _honoured("no check: docker.healthcheck = false"),
-        "interval": _honoured("interval; 30s without it"),
-        "retries": _honoured("unhealthy_after; 3 without it"),
-        "start_interval": _noted("until the first success, checks come at most 1 s apart anyway"),
+        "disable": _honoured("disables the check (docker.healthcheck = false)"),
+        "interval": _honoured("interval; defaults to 30s"),
+        "retries": _honoured("unhealthy_after; defaults to 3"),
+        "start_interval": _noted(
+            "checks already run at least once a second until the first success"
+        ),
         "start_period": _honoured("start_period"),
         "test": _honoured(
-            "command: CMD, CMD-SHELL, text for a shell; NONE: as disable; without it, the image's check"
+            "command, given as CMD, CMD-SHELL or a shell string; NONE disables the check. "
+            "Defaults to the image's check"
         ),
-        "timeout": _honoured("timeout; 30s without it"),
+        "timeout": _honoured("timeout; defaults to 30s"),
     },
     "post_start and pre_stop": {
         "command": _honoured("command"),
@@ -383,50 +448,56 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "pre_start": {
         "command": _honoured("command"),
         "environment": _honoured("env, in addition to the service's"),
-        "image": _honoured("image; by default the service's"),
+        "image": _honoured("image; defaults to the service's image"),
         "per_replica": _refused(
-            "a hook runs once for all replicas, as in Docker Compose", "leave it out"
+            "a hook runs once for all replicas, as in Docker Compose", "remove per_replica"
         ),
         "privileged": _honoured("docker.privileged"),
-        "user": _honoured("user; by default the image's"),
-        "working_dir": _honoured("working_dir; by default the image's"),
+        "user": _honoured("user; defaults to the image's user"),
+        "working_dir": _honoured("working_dir; defaults to the image's working directory"),
     },
     "logging": {
         "driver": _warned(
-            "is not used: the node's engine keeps what tasks print; read it with cube logs",
+            "is ignored, and container logs stay on the node; read them with cube logs",
             "json-file",
             "local",
         ),
-        "options": _noted("Cube keeps what tasks print by its own bounds"),
+        "options": _noted("Cube applies its own log size limits"),
     },
     "ports": {
-        "app_protocol": _noted("nothing in Cube asks for it"),
+        "app_protocol": _noted("is not used by Cube"),
         "host_ip": _honoured(
-            "address: 127.0.0.1 or ::1 for programs on the nodes alone, or an IPv4 address "
-            "of the node that runs the task"
+            "address: 127.0.0.1 or ::1 to accept only local connections on each node, or an IPv4 "
+            "address of the node that runs the container"
         ),
-        "mode": _honoured("ingress, and without it: publish; host: host, only where the task runs"),
+        "mode": _honoured(
+            "ingress (the default) becomes publish; host becomes host, which opens the port only "
+            "on the node that runs the container"
+        ),
         "name": _honoured("the port's name"),
         "protocol": _honoured("protocol: tcp or udp"),
         "published": _honoured(
-            "publish; host with `mode: host` or an address; of a range for one target, the first port"
+            "publish, or host with `mode: host` or an address; if a range maps to a single "
+            "target, its first port is used"
         ),
         "target": _honoured("target"),
     },
     "service networks": {
         "aliases": _honoured(
-            "aliases; network_aliases unless it is on all networks of the service"
+            "aliases if the alias is set on all of the service's networks, otherwise network_aliases"
         ),
         "driver_opts": _honoured(_SINGLE_INTERFACE),
         "gw_priority": _honoured(_SINGLE_INTERFACE),
         "interface_name": _warned(
-            "is not set; let the program use eth0, a task's only interface", "eth0"
+            "is ignored; configure the application to use eth0, the container's only interface",
+            "eth0",
         ),
         "ipv4_address": _remarked(_NO_ADDRESS),
         "ipv6_address": _remarked(_NO_ADDRESS),
         "link_local_ips": _remarked(_NO_ADDRESS),
         "mac_address": _warned(
-            "is not set, and changes at each start; use network_mode: host if it must not"
+            "is ignored, so the MAC address changes on every start; use network_mode: host if you "
+            "need a fixed one"
         ),
         "priority": _honoured(_SINGLE_INTERFACE),
     },
@@ -435,8 +506,8 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "ulimits": {"hard": _honoured("ulimits"), "soft": _honoured("ulimits")},
     "volumes": {
         "bind": _honoured("see below"),
-        "consistency": _noted("is for Docker on a Mac"),
-        "image": _refused("mounts of images are not made"),
+        "consistency": _noted("applies only to Docker on macOS"),
+        "image": _refused("image mounts are not supported"),
         "read_only": _honoured("read_only"),
         "source": _honoured("source"),
         "target": _honoured("target"),
@@ -445,11 +516,15 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "volume": _honoured("see below"),
     },
     "volumes.bind": {
-        "create_host_path": _honoured("create, as in the short form of what is not read-only"),
-        "propagation": _honoured("options, for a path of the node"),
-        "recursive": _refused("mounts below a path come along as the engine has it", "", "enabled"),
+        "create_host_path": _honoured(
+            "create; the short syntax implies it unless the mount is read-only"
+        ),
+        "propagation": _honoured("options; applies only to host paths"),
+        "recursive": _refused(
+            "only Docker Engine's default handling of submounts is supported", "", "enabled"
+        ),
         "selinux": _honoured(
-            "nothing for a volume; a path of the node is not relabelled, with a warning"
+            "no effect on volumes; host paths are not relabelled, and a warning is printed"
         ),
     },
     "volumes.tmpfs": {
@@ -462,43 +537,44 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "subpath": _honoured("subpath, which requires Docker Engine 26"),
     },
     "network": {
-        "attachable": _honoured("nothing: it is Cube's own network, across all nodes"),
+        "attachable": _honoured("no effect: Cube manages the network, which spans all nodes"),
         "driver": _warned(
-            "is not used, so tasks get no LAN address; use ports or network_mode: host",
+            "is ignored, so containers get no LAN address; use ports or network_mode: host",
             "bridge",
             "default",
             "overlay",
         ),
         "driver_opts": _honoured(
-            "nothing: it is Cube's own network; a warning if they limit access"
+            "no effect: Cube manages the network. Options that restrict access cause a warning"
         ),
-        "enable_ipv4": _noted("tasks have IPv4 addresses", True),
+        "enable_ipv4": _noted("containers always have IPv4 addresses", True),
         "enable_ipv6": _warned(
-            "tasks have only IPv4 addresses, so let them listen on those; published ports answer over IPv6"
+            "containers have only IPv4 addresses, so configure them to listen on IPv4; published "
+            "ports still accept IPv6 connections"
         ),
         "external": _honoured(
-            "its name as it is; services of all jobs on it reach each other. `host` "
-            "and `none`: docker.network_mode"
+            "the name is used without a prefix, and services of any job on the network can reach "
+            "each other. `host` and `none` become docker.network_mode"
         ),
         "internal": _honoured(
-            "internal, if all of a service's networks are; its ports are then not published"
+            "internal, if all of a service's networks are internal; its ports are then not published"
         ),
         "ipam": _remarked(
             _NO_ADDRESS, {"driver": "default"}, {"config": []}, {"driver": "default", "config": []}
         ),
-        "labels": _honoured("nothing: it is Cube's own network"),
-        "name": _honoured("its name as it is, without the project's in front"),
+        "labels": _honoured("no effect: Cube manages the network"),
+        "name": _honoured("the network's name, without the project prefix"),
     },
     "volume": {
         "driver": _refused(
-            "volume plugins are not used",
-            "driver_opts for NFS or CIFS, or a bind mount of what the node has mounted",
+            "volume plugins are not supported",
+            "use driver_opts for NFS or CIFS, or mount the storage on the node and use a bind mount",
             "local",
         ),
         "driver_opts": _honoured("a network volume, a bind mount, a tmpfs or a device: see above"),
-        "external": _honoured("it must exist; its name is not prefixed with the project's"),
+        "external": _honoured("the volume must already exist; its name has no project prefix"),
         "labels": _noted(_NO_LABELS),
-        "name": _honoured("the volume's name, as it is"),
+        "name": _honoured("the volume's name, without the project prefix"),
         "x-cube": _honoured(
             "backup, keep, pause_max, before, move, standby, max_loss and failover_after, as in a "
             "job file's volumes"

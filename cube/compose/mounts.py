@@ -98,22 +98,22 @@ def _volume_mounts(
     for text in section.words("volumes_from") or []:
         name, _, access = text.partition(":")
         if name not in reading.services or access not in ("", "ro", "rw"):
-            problem = f"{shown(text)} is not a service of this file"
+            problem = f"{shown(text)} is not a service in this project"
             section.error(
-                "volumes_from", problem, "write SERVICE or SERVICE:ro, or name the volumes"
+                "volumes_from", problem, "use SERVICE or SERVICE:ro, or list the volumes explicitly"
             )
             continue
         path, tree = reading.services[name]
         if path in visited or not isinstance(tree, dict):
             continue
         if len(visited) > VOLUMES_FROM_MAX:
-            section.error("volumes_from", f"leads to more than {VOLUMES_FROM_MAX} services")
+            section.error("volumes_from", f"inherits from more than {VOLUMES_FROM_MAX} services")
             break
         visited.append(path)
         reading.note(
             section.at("volumes_from"),
-            "shares the volumes that the file lists for the other service, but not those that only "
-            "its image declares, and does not wait for it; list them, and add depends_on",
+            "does not share volumes declared only in the other service's image, and does not wait "
+            "for that service; list those volumes in the compose file and add depends_on",
         )
         keys = {key: tree.get(key) for key in ("volumes", "volumes_from")}
         for at, mount in _volume_mounts(
@@ -212,7 +212,9 @@ def _read_short_syntax(
         }
     if len(parts) > 3:
         reading.errors.add(
-            path, f"{shown(text)} is not a volume", "write NAME:/path or /path:/path:ro"
+            path,
+            f"{shown(text)} is not a valid volume specification",
+            "use NAME:/path or /path:/path:ro",
         )
         return None
     mount = _mount_for_source(reading, path, "", parts[0], volumes)
@@ -227,8 +229,8 @@ def _read_short_syntax(
         elif option not in _IGNORED_OPTIONS:
             reading.note(
                 path,
-                f"the option {shown(option)} is ignored, as in Docker Compose; write ro, rw or "
-                "z, with commas between them",
+                f"the option {shown(option)} is ignored, as in Docker Compose; use ro, rw or z, "
+                "separated by commas",
             )
     is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
         "/"
@@ -249,11 +251,11 @@ def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> Non
             reading.note(path, f"the directory is not relabelled: {hint}")
     elif option not in PROPAGATIONS:
         accepted = f"accepted: {', '.join(_OPTIONS)}"
-        reading.errors.add(path, f"the option {shown(option)} is not honoured", accepted)
+        reading.errors.add(path, f"the option {shown(option)} is not supported", accepted)
     elif not is_bind:
         reading.note(
             path,
-            f"{option} has no effect, because only a path of a node propagates mounts; write "
+            f"{option} has no effect, because mount propagation applies only to host paths; use "
             "an absolute path",
         )
     elif (mount["source"], option) != ("/", "rslave"):  # which is the engine's default for /
@@ -270,8 +272,8 @@ def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
     name = storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
     owner = f"{path.rpartition('[')[0]}:{plain_path(target)}"
     if reading.volume_owners.setdefault(name, owner) != owner:
-        problem = f"would be the volume {name}, which belongs to another mount"
-        reading.errors.add(path, problem, "write NAME:/path, and list NAME under volumes")
+        problem = f"maps to the volume {name}, which is already used by another mount"
+        reading.errors.add(path, problem, "use NAME:/path, and list NAME under volumes")
     return name
 
 
@@ -346,7 +348,9 @@ def _read_long_syntax(
 
 def _select_subpath(reading: Reading, path: str, mount: Mount, subpath: str) -> None:
     if "beside" in mount:
-        reading.errors.add(path, "has a subpath of a local directory", "write ./DIR/SUBPATH:/path")
+        reading.errors.add(
+            path, "subpath is not supported for a local directory", "use ./DIR/SUBPATH:/path"
+        )
     elif mount["type"] == "bind":
         mount["source"] = f"{mount['source']}/{subpath}"
     else:
@@ -366,8 +370,10 @@ def _mount_for_source(
     if type_ == "volume" or (not type_ and not is_path):
         if source not in volumes:
             near = spelling_hint(source, list(volumes))
-            hint = near or f"write volumes: {{ {source[:40]}: }} at the top level"
-            reading.errors.add(path, f"there is no volume {shown(source)} at the top level", hint)
+            hint = near or f"add volumes: {{ {source[:40]}: }} at the top level"
+            reading.errors.add(
+                path, f"volume {shown(source)} is not defined at the top level", hint
+            )
             return None
         mount = reading.driver_mounts.get(source, {"type": "volume", "source": volumes[source]})
         if mount["type"] != "bind":
@@ -393,7 +399,7 @@ def _secret_or_config_mount(
     if source is None or source not in names:
         where = path if isinstance(item, str) else inner.at("source")
         near = spelling_hint(source or "", list(names))
-        problem = f"there is no {shown(source or '')} under {kind} at the top level"
+        problem = f"{shown(source or '')} is not defined in the top-level {kind}"
         reading.errors.add(where, problem, near)
         return None
     mount: dict[str, object] = {"type": kind.removesuffix("s"), "source": names[source]}
@@ -407,14 +413,17 @@ def _secret_or_config_mount(
         mount["mode"] = f"{mode:04o}" if type(mode) is int and mode >= 0 else inner.text("mode")
         is_inline = (str(mount["type"]), source) in reading.inline_values
         if is_inline and any(digit in "2367" for digit in str(mount["mode"])[-3:]):
-            sentence = "is read-only despite its mode; if the task changes it, let it make a copy"
+            sentence = (
+                "is read-only despite its mode; if the container needs to modify it, copy it at "
+                "startup"
+            )
             reading.note(path, sentence)
     elif not _is_process(service):  # other accounts may share a process's group
         bits = reading.stored_modes.get((str(mount["type"]), source), READ_ALL)
         if kind == "configs" and not bits & stat.S_IROTH:
             sentence = (
-                "is readable by all users of the container, unlike its file; set mode and uid to "
-                "limit that"
+                "is readable by all users in the container, unlike the source file; set mode and "
+                "uid to restrict access"
             )
             reading.note(path, sentence)
         bits |= stat.S_IRUSR if kind == "secrets" else READ_ALL
@@ -422,8 +431,8 @@ def _secret_or_config_mount(
         if not bits & stat.S_IROTH and "uid" not in mount and not service.has("user"):
             reading.note(
                 path,
-                f"has the mode of its file, {bits:04o}, but belongs to the image's user; if the "
-                "image switches to another user to read it, set uid, or mode: 0444",
+                f"keeps the source file's mode ({bits:04o}) but is owned by the image's user; if "
+                "the container reads it as another user, set uid or mode: 0444",
             )
     return mount
 
@@ -441,8 +450,8 @@ def _node_path(reading: Reading, path: str, source: str) -> str | None:
     if not source.startswith("~") or not home:
         reading.errors.add(
             path,
-            f"{shown(source)} is beside the compose file, and the API has no files",
-            "cube run FILE looks there; or write an absolute path, which is a node's",
+            f"{shown(source)} is a local path, which cannot be read through the API",
+            "deploy with `cube run FILE`, or use an absolute path on the node",
         )
         return None
     return posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))

@@ -18,7 +18,10 @@ def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
     ]:
         group.put("links", links, section.at("external_links"))
     if external:
-        message = "finds only services that Cube runs on a network of this service; run them with Cube too"
+        message = (
+            "resolves only Cube services that share a network with this service; deploy the "
+            "linked services with Cube too"
+        )
         section.reading.note(section.at("external_links"), message)
 
 
@@ -36,5 +39,5 @@ def read_templates(section: ComposeSection, group: GroupDraft) -> None:
     elif is_in_env and section.has("deploy"):
         group.put("templates", True, section.at("environment"))
     elif is_in_env:
-        message = "Swarm's placeholders are left as they are; to expand them, add deploy: {}"
+        message = "Swarm placeholders are not expanded; to expand them, add deploy: {}"
         section.reading.note(section.at("environment"), message)

@@ -33,18 +33,18 @@ from cube.model.units import whole_number
 _SHORT = re.compile(
     r"(?:(?P<head>.*):)?(?P<target>[0-9]+(?:-[0-9]+)?)(?:/(?P<protocol>[A-Za-z0-9]+))?"
 )
-_ACCEPTED = 'write "8080", "80:8080" or "5000-5002:5000-5002/udp"'
+_ACCEPTED = 'use a form such as "8080", "80:8080" or "5000-5002:5000-5002/udp"'
 _ANY_ADDRESS = ("", "0.0.0.0", "[::]", "::")
 _EXTERNAL_NETWORKS = (
-    "only Cube's jobs are on {}; run the other containers with Cube too, or join Docker's network "
-    "with network_mode"
+    "only Cube services can join the network {}; run the other containers with Cube too, or join "
+    "the Docker network with network_mode"
 )
 # Options of Docker's bridge driver that limit access, or that a host's firewall rules depend on.
 _BRIDGE_OPTIONS = {
-    "host_binding_ipv4": "write the address in each entry of ports",
+    "host_binding_ipv4": "specify the address in each ports entry",
     "enable_icc": "put services that must not reach each other on separate networks",
-    "enable_ip_masquerade": "write internal: true to keep tasks off the internet",
-    "name": "check any firewall rules that name this interface",
+    "enable_ip_masquerade": "set internal: true to block internet access",
+    "name": "check any firewall rules that refer to this interface",
 }
 _BUILTIN_NETWORKS = ("none", "host", "bridge")  # built into every Docker engine
 
@@ -153,7 +153,10 @@ def _expand_ranges(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
     for port in ports:
         if port.count > 1 and not port.host and _ports_key(section) == "ports":
             span = f"{port.target}-{port.target + port.count - 1}"
-            message = f"other services reach these ports, but to publish them write {span}:{span}"
+            message = (
+                "these ports are reachable only from other services; to publish them, use "
+                f"{span}:{span}"
+            )
             section.reading.note(port.path, message)
     return [port for port in ports if port.count == 1 or port.host]
 
@@ -178,7 +181,9 @@ def _choose_hosts(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
             host = min(host, port.host + port.choices - 1)
             used.append((port.protocol, range(host, host + 1)))
             section.reading.note(
-                port.path, f"of this range, Cube uses port {host} for all tasks", Weight.NOTE
+                port.path,
+                f"Cube uses only port {host} from this range, for all replicas",
+                Weight.NOTE,
             )
         chosen.append(msgspec.structs.replace(port, host=host))
     return chosen
@@ -189,8 +194,8 @@ def _unpublished(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
     if section.raw("ports"):
         section.reading.note(
             section.at("ports"),
-            "not published, as in Docker, because all of the service's networks are internal; "
-            "add a network that is not",
+            "not published, as in Docker, because all of the service's networks are internal; add "
+            "a non-internal network to publish them",
         )
     return [
         msgspec.structs.replace(port, host=0, address="", count=1, is_public=False)
@@ -216,7 +221,7 @@ def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_P
     """
     match = _SHORT.fullmatch(text) if len(text) < 256 else None
     if match is None:
-        section.reading.errors.add(path, f"{shown(text)} is not a port", _ACCEPTED)
+        section.reading.errors.add(path, f"{shown(text)} is not a valid port mapping", _ACCEPTED)
         return []
     head = match["head"] or ""
     host_ip, _, published = head.rpartition(":")
@@ -236,16 +241,16 @@ def _address(section: ComposeSection, path: str, host_ip: str) -> str:
         section.reading.note(
             path,
             f"the service starts only on a node that has the address {bare}; with several nodes, "
-            "name it in deploy.placement.constraints",
+            "select that node with deploy.placement.constraints",
         )
         return bare
     if ":" not in bare or not BARE_ADDRESS.fullmatch(bare):
-        section.reading.errors.add(path, f"{shown(host_ip)} is not an address", _ACCEPTED)
+        section.reading.errors.add(path, f"{shown(host_ip)} is not a valid IP address", _ACCEPTED)
         return ""
     section.reading.errors.add(
         path,
-        f"{shown(host_ip)} is an IPv6 address of one host, which Cube cannot limit a port to",
-        "write the host's IPv4 address, or leave it out if others may reach the port",
+        f"{shown(host_ip)} is a specific IPv6 address, and Cube cannot bind a port to one",
+        "use the host's IPv4 address, or omit the address to listen on all interfaces",
     )
     return ""
 
@@ -278,14 +283,14 @@ def _ports(
         section.reading.errors.add(
             path,
             f"{shown(wrong)} is not a port or a range of at most {PORT_RANGE_MAX} ports",
-            "8000-8004",
+            "use a port such as 8000, or a range such as 8000-8004",
         )
         return []
     if hosts and len(targets) == 1:
         return [_Port(path, targets[0], hosts[0], protocol.lower(), name, choices=len(hosts))]
     if hosts and len(hosts) != len(targets):
         section.reading.errors.add(
-            path, f"{shown(published)} and {shown(target)} are not equally many ports"
+            path, f"the port ranges {shown(published)} and {shown(target)} differ in length"
         )
         return []
     host = hosts[0] if hosts else 0
@@ -329,13 +334,13 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
 
 def _note_network_options(network: ComposeSection) -> None:
     if str(network.raw("enable_ipv4")).lower() == "false":
-        sentence = "tasks have only IPv4 addresses; let the services listen on them"
+        sentence = "containers have only IPv4 addresses; configure the services to listen on IPv4"
         network.reading.note(network.at("enable_ipv4"), sentence)
     options = network.raw("driver_opts")
     for key, value in options.items() if isinstance(options, dict) else ():
         advice = _BRIDGE_OPTIONS.get(key.removeprefix("com.docker.network.bridge."))
         if advice and str(value).lower() not in ("true", "1", "0.0.0.0"):
-            network.reading.note(network.at("driver_opts"), f"{key} is not set; {advice}")
+            network.reading.note(network.at("driver_opts"), f"{key} is ignored; {advice}")
 
 
 def _translate_default_network(word: str) -> str:
@@ -367,15 +372,15 @@ def read_networks(
         elif mode.startswith("container:"):
             section.error(
                 "network_mode",
-                "names a container that is not a service of this project",
-                "add that service to this file, and write service:NAME",
+                "refers to a container that is not part of this project",
+                "add that service to this file, and use service:NAME",
             )
         elif mode not in ("bridge", "default"):
             group.put("docker.network_mode", mode, section.at("network_mode"))
             if mode not in _BUILTIN_NETWORKS:
                 message = (
-                    "services do not find each other by name on a network of the engine; use "
-                    "networks if they must"
+                    "services cannot resolve each other by name on a Docker Engine network; use "
+                    "networks if they need to"
                 )
                 section.reading.note(section.at("network_mode"), message)
     names: list[str] = []
@@ -387,11 +392,11 @@ def read_networks(
     else:
         names = section.words("networks") or []
     if mode and names:
-        section.error("networks", "conflicts with network_mode", "leave one of them out")
+        section.error("networks", "conflicts with network_mode", "remove one of them")
         return
     for name in names:
         if name not in networks:
-            section.error("networks", f"there is no network {shown(name)} at the top level")
+            section.error("networks", f"network {shown(name)} is not defined at the top level")
     if mode:
         return
     joined = [networks[name] for name in names or ["default"] if name in networks]
@@ -400,7 +405,9 @@ def read_networks(
     builtin_modes = [entry.mode for entry in joined if not entry.word]
     if builtin_modes and len(joined) > 1:
         section.error(
-            "networks", f"{builtin_modes[0]} conflicts with other networks", "name it alone"
+            "networks",
+            f"{builtin_modes[0]} conflicts with other networks",
+            "remove the other networks",
         )
     elif builtin_modes:
         group.put("docker.network_mode", builtin_modes[0], section.at("networks"))
@@ -418,8 +425,9 @@ def note_missing_net_raw(section: ComposeSection, group: GroupDraft) -> None:
     if group.get("docker.network_mode") == "host" and not is_settled:
         section.reading.note(
             section.at("network_mode" if section.has("network_mode") else "networks"),
-            "in the host's network, a task has no NET_RAW, which packet capture, ARP scans and some "
-            "builds of ping need; write cap_add: [NET_RAW], or cap_drop: [NET_RAW] if it needs none",
+            "containers on the host network do not get NET_RAW, which packet capture, ARP scans "
+            "and some builds of ping need; add cap_add: [NET_RAW], or cap_drop: [NET_RAW] if it "
+            "is not needed",
         )
 
 
@@ -479,7 +487,7 @@ def _read_links(section: ComposeSection, group: GroupDraft, groups: dict[str, st
         rest.append(Name(groups[other], alias, at))
         if ALIAS.fullmatch(alias):
             section.reading.note(
-                at, f"{alias} becomes an alias, which other services also resolve", Weight.NOTE
+                at, f"{alias} becomes an alias, which other services can also resolve", Weight.NOTE
             )
     return rest
 
@@ -513,7 +521,7 @@ def _put_network_aliases(reading: Reading, names: list[Name]) -> list[Name]:
             group.put("network_aliases", [*earlier, scoped], entry.path)
         else:
             reading.note(
-                entry.path, f"{entry.text} applies to all networks of the service", Weight.NOTE
+                entry.path, f"{entry.text} applies to all of the service's networks", Weight.NOTE
             )
             rest.append(entry)
     return rest
@@ -536,12 +544,15 @@ def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> No
         if folded == entry.group or folded in group_aliases:
             continue
         if not ALIAS.fullmatch(entry.text):
-            message = f"{shown(entry.text)} is not a name that others find: {ALIAS_ACCEPTED}"
+            message = (
+                f"{shown(entry.text)} is not a valid host name, so other services cannot resolve "
+                f"it; {ALIAS_ACCEPTED}"
+            )
             reading.note(entry.path, message)
         elif (owner := owners.setdefault(folded, entry.group)) != entry.group:
             reading.note(
                 entry.path,
-                f"{entry.text} leads to {owner} already, and to it alone; choose another name",
+                f"{entry.text} already resolves to {owner} and cannot be shared; choose another name",
             )
         else:
             group_aliases[folded] = entry.text

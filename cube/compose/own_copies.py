@@ -24,8 +24,9 @@ from cube.model.units import listed
 
 Services = dict[str, dict[str, object]]
 _OWN = (
-    "services that look like the members of a cluster each get their own copy of {}, so that they "
-    "can run on different nodes; add :ro, or use a named volume if they must see each other's writes"
+    "services that appear to be members of a cluster each get their own copy of {}, so that they "
+    "can run on different nodes; add :ro, or use a named volume if they must see each other's "
+    "writes"
 )
 _KEPT = (
     "the services that mount {} stay on one node, because they already share its volume; add :ro "

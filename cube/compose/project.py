@@ -145,15 +145,15 @@ def parse_project(
         len(files) == 1
         and len(re.split("[:;]", (inputs.variables or {}).get(FILE_VARIABLE, ""))) > 1
     ):
-        reading.note(FILE_VARIABLE, "is ignored; name each of its files with -f")
+        reading.note(FILE_VARIABLE, "is ignored; pass each file with -f")
     project = _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
     if reading.wanted or reading.paths_to_inspect:
         missing = tuple(reading.wanted)
         if len(missing) + len(inputs.files) > FILES_MAX:
-            raise BadConfig([ConfigError(FILE, f"names more than {FILES_MAX} other files")])
+            raise BadConfig([ConfigError(FILE, f"refers to more than {FILES_MAX} other files")])
         if len(reading.paths_to_inspect) + len(inputs.mounted) > MOUNTED_PATHS_MAX:
             raise BadConfig(
-                [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} paths beside it")]
+                [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} local paths")]
             )
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
     if inputs.mounted and not inputs.bundles_all and _has_many_files(reading):
@@ -262,14 +262,16 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     reading.put(("name",), project, "name")
     services = {name: (path, inner) for path, name, inner in root.named("services")}
     if not services and (root.raw("services") is None or root.raw("services") == {}):
-        root.error("services", "at least one is required")
+        root.error("services", "at least one service is required")
     if len(services) > GROUPS_MAX:
         root.error("services", f"has {len(services)} services; at most {GROUPS_MAX} are accepted")
         return volume_prefix
     active_services = _active_services(reading, services)
     if services and not active_services:
-        hint = "--profile NAME (or COMPOSE_PROFILES=NAME) makes one active"
-        root.error("services", "each is left out by its profiles", hint)
+        hint = "activate one with --profile NAME or COMPOSE_PROFILES=NAME"
+        root.error(
+            "services", "no service is enabled, because none of their profiles is active", hint
+        )
     type_ = _type(reading, root, {name: services[name] for name in active_services})
     groups = _groups(reading, active_services)
     reading.services, reading.groups = services, groups
@@ -299,7 +301,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     for name in active_services:
         path, inner = services[name]
         if inner is None:
-            reading.errors.add(path, "is empty", "write image: …")
+            reading.errors.add(path, "is empty", "add image: …")
             continue
         names += read_service(reading, path, name, inner, known)
         if isinstance(inner, dict):
@@ -327,7 +329,7 @@ def _read_job_options(reading: Reading, root: ComposeSection, chosen_name: str) 
     if isinstance(x_cube, dict):
         for key in x_cube:
             if key not in _JOB_KEYS:
-                hint = "what belongs to a group stands in x-cube of its service"
+                hint = "service settings belong in services.NAME.x-cube"
                 reading.errors.add(join("x-cube", key), "unknown key", hint)
         x_cube = {key: value for key, value in x_cube.items() if key in _JOB_KEYS}
         if chosen_name:
@@ -352,10 +354,10 @@ def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str
         return "unnamed", "unnamed"
     name = job_name(text)
     if not NAME.fullmatch(name):
-        root.error("name", f"{shown(text)} is not a name for a job", NAME_ACCEPTED)
+        root.error("name", f"{shown(text)} is not a valid project name", NAME_ACCEPTED)
         return "unnamed", "unnamed"
     if name != text and (chosen or written):
-        reading.note("name", f"the job is called {name}", Weight.QUIET)
+        reading.note("name", f"the job is named {name}", Weight.QUIET)
     return name, compose_name(text)
 
 
@@ -381,15 +383,19 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
             known |= dict.fromkeys(map(str, profiles))
             if "*" not in active and not active.intersection(map(str, profiles)):
                 profile_names = _format_profiles(profiles)
-                problem = f"is left out: none of its profiles ({profile_names}) is active"
+                problem = f"is skipped: none of its profiles ({profile_names}) is active"
                 reading.note(path, problem, Weight.QUIET)
                 if PROFILES_VARIABLE not in (reading.inputs.variables or {}):
-                    reading.assumed.setdefault(PROFILES_VARIABLE, f"{path} is left out")
+                    reading.assumed.setdefault(PROFILES_VARIABLE, f"{path} is skipped")
                 continue
         active_services.append(name)
     for profile in requested:
         if profile and profile != "*" and profile not in known:
-            available = f"there are {_format_profiles(list(known))}" if known else "there are none"
+            available = (
+                f"available profiles: {_format_profiles(list(known))}"
+                if known
+                else "the project defines no profiles"
+            )
             reading.note("profiles", f"no service has the profile {shown(profile)}; {available}")
     return active_services
 
@@ -439,7 +445,7 @@ def _type(
     type_ = next(iter(types)) if len(types) == 1 else "service"
     if requested in (None, "service", type_) or (type_ == "service" and not reading.modes):
         return requested or type_
-    reading.errors.add("x-cube.type", f"conflicts with deploy.mode, which makes it {type_}")
+    reading.errors.add("x-cube.type", f"conflicts with deploy.mode, which implies type {type_}")
     return requested
 
 
@@ -453,12 +459,12 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
         if group in owners:
             reading.errors.add(
                 path,
-                f"would be called {group} in Cube, as {owners[group]} is",
-                "give it another name",
+                f"conflicts with {owners[group]}, because both would be named {group} in Cube",
+                "rename one of the services",
             )
         elif group != name:
-            topic = "in Cube, some services have other names: {}"
-            reading.note(path, f"is called {group} in Cube", Weight.QUIET, topic, group)
+            topic = "some services are renamed in Cube: {}"
+            reading.note(path, f"is named {group} in Cube", Weight.QUIET, topic, group)
         owners.setdefault(group, name)
         groups[name] = group
     return groups
@@ -496,7 +502,7 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
             _merge_x_cube(reading, ("volumes", volumes[name]), x_cube, f"{path}.x-cube")
         elif x_cube and name in reading.driver_mounts:
             problem = "Cube does not back up, move or copy a volume with driver_opts"
-            reading.errors.add(f"{path}.x-cube", problem, "leave it out")
+            reading.errors.add(f"{path}.x-cube", problem, "remove x-cube from this volume")
         elif x_cube:
             sentence = "has no effect: no active service mounts the volume"
             reading.note(f"{path}.x-cube", sentence, Weight.NOTE)

@@ -123,11 +123,11 @@ class Reading:
 
     def note_unset(self, path: str, name: str) -> None:
         """Warn that `path` refers to a variable that is not set."""
-        advice = "in .env, or write $$ for a literal $"
+        advice = "in .env, or use $$ for a literal $"
         self.note(
             path,
-            f"{name} is not set, and is taken as empty; set it {advice}",
-            topic=f"the variables {{}} are not set, and are taken as empty; set them {advice}",
+            f"{name} is not set, and defaults to an empty string; set it {advice}",
+            topic=f"the variables {{}} are not set, and default to empty strings; set them {advice}",
             subject=name,
         )
 
@@ -168,7 +168,9 @@ class Reading:
             if (sent := self.inputs.files.get(path.removeprefix("./"))) is not None:
                 return sent  # a request may include `.env`
             self.errors.add(
-                named_at, "names a file, and the API reads none", "let `cube run` read the file"
+                named_at,
+                "local files cannot be read through the API",
+                "deploy with `cube run FILE`",
             )
             return None
         if path not in self.inputs.files:
@@ -216,7 +218,7 @@ class ComposeSection:
             key = keys.get(name)
             if key is None:
                 if not name.startswith("x-"):
-                    hint = spelling_hint(name, list(keys)) or "x-… for what only you read"
+                    hint = spelling_hint(name, list(keys)) or "prefix custom keys with x-"
                     self.reading.errors.add(self.at(name), "unknown key", hint)
                 continue
             if key.support is Support.HONOURED or _is_neutral(value, key.neutral):
@@ -272,7 +274,7 @@ class ComposeSection:
             self.error(key, f"must be a whole number, not {shown(value)}")
             return None
         if abs(value) > INTEGER_MAX:
-            self.error(key, f"{shown(value)} is far out of range")
+            self.error(key, f"{shown(value)} is out of range")
             return None
         return value
 
@@ -284,7 +286,9 @@ class ComposeSection:
         try:
             return units.parse_cpu_milli(value)
         except (ValueError, OverflowError):
-            self.error(key, f"{shown(value)} is not a number of cores", 'write "0.5"')
+            self.error(
+                key, f"{shown(value)} is not a number of cores", 'use a number such as "0.5"'
+            )
             return None
 
     def duration_ms(self, key: str) -> int | None:
@@ -295,7 +299,9 @@ class ComposeSection:
         if ms is None and value != 0:
             is_long = isinstance(value, str) and _DURATION.fullmatch(value)
             problem = "is more than ten years" if is_long else "is not a duration"
-            self.error(key, f"{shown(value)} {problem}", "write 1m30s, 10s or 500ms")
+            self.error(
+                key, f"{shown(value)} {problem}", "use a duration such as 1m30s, 10s or 500ms"
+            )
         return ms or 0
 
     def size_bytes(self, key: str) -> int | None:
@@ -307,7 +313,11 @@ class ComposeSection:
             is_size = isinstance(value, str) and _SIZE.fullmatch(value)
             is_large = is_size or (isinstance(value, int | float) and value > units.SIZE_BYTES_MAX)
             problem = "is more than 1 PiB" if is_large else "is not a size"
-            self.error(key, f"{shown(value)} {problem}", "write bytes, 64m or 1gb")
+            self.error(
+                key,
+                f"{shown(value)} {problem}",
+                "use a number of bytes, or a size such as 64m or 1gb",
+            )
         return size
 
     def name(self) -> tuple[str | None, bool]:
@@ -328,7 +338,7 @@ class ComposeSection:
             self.error(key, f"must be a list, not {kind(value)}")
             return []
         if len(value) > _items_max(key):
-            self.error(key, f"has {len(value)} members; at most {_items_max(key)} are accepted")
+            self.error(key, f"has {len(value)} items; at most {_items_max(key)} are accepted")
             return []
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
@@ -357,18 +367,20 @@ class ComposeSection:
         if not isinstance(value, str):
             return self.words(key)
         if len(value) > TEXT_CHARS_MAX:
-            self.error(key, f"is {len(value)} characters long; at most {TEXT_CHARS_MAX} are read")
+            self.error(
+                key, f"is {len(value)} characters long; at most {TEXT_CHARS_MAX} are accepted"
+            )
             return None
         if cut := _BEFORE_OPERATOR.match(value):
             self.reading.note(
                 self.at(key),
-                f"ends at {shown(cut[2])}, as in Docker Compose, because no shell runs it; "
-                "to run all of it, write sh -c '…'",
+                f"is truncated at {shown(cut[2])}, as in Docker Compose, because it is not run by "
+                "a shell; to run the whole command, use sh -c '…'",
             )
         try:
             words = shlex.split(cut[1] if cut else value)
         except ValueError as error:
-            self.error(key, f"cannot be split into words: {error}", "write a list of words")
+            self.error(key, f"cannot be split into words: {error}", "use a list of arguments")
             return None
         has_descriptor = cut and cut[2] == ">" and cut[1][-1:].isdigit() and words[-1].isdigit()
         return words[:-1] if has_descriptor else words

@@ -154,13 +154,13 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             section.error(
                 "environment",
                 f"{shown(name)} has no value, and the API has no environment",
-                "write NAME=VALUE, or let `cube run` read the file",
+                "use NAME=VALUE, or deploy with `cube run FILE`",
             )
         elif name in reading.inputs.variables:
             env[name] = reading.inputs.variables[name]
         else:
             env.pop(name, None)
-            reading.assumed.setdefault(name, f"{origins[name]} is left out")
+            reading.assumed.setdefault(name, f"{origins[name]} is omitted")
     for name, text in env.items():
         reading.put(("groups", group.name, "env", name), text, origins[name])
 
@@ -180,7 +180,7 @@ def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
         if file is None and isinstance(item, dict):
             inner.error("path", "is required")
         if format_ not in (None, "raw"):
-            inner.error("format", f"{shown(format_)} is not read", "accepted: raw")
+            inner.error("format", f"{shown(format_)} is not supported", "accepted: raw")
         if file is not None:
             files.append((path, file, inner.flag("required") is not False, format_ == "raw"))
     return files
@@ -226,7 +226,7 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     if policy in _PULL or (policy is not None and policy.startswith("every_")):
         group.put("docker.pull", _PULL.get(policy, "always"), section.at("pull_policy"))
         if policy in ("daily", "weekly") or policy not in _PULL:
-            sentence = "is treated as always, because images are not pulled again by age"
+            sentence = "is treated as always, because time-based image pulls are not supported"
             section.reading.note(section.at("pull_policy"), sentence, Weight.NOTE)
     elif policy is not None:
         accepted = f"accepted: {', '.join(_PULL)}"
@@ -297,7 +297,7 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
         for path, item in section.items("depends_on"):
             name = as_text(item)
             if name is None:
-                section.reading.errors.add(path, f"must name a service, not {kind(item)}")
+                section.reading.errors.add(path, f"must be a service name, not {kind(item)}")
             else:
                 dependencies[name] = None
     for name, _ in network.links(section):
@@ -321,9 +321,9 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
             words = ", ".join(profile[:40] for profile in profiles)
             section.reading.errors.add(
                 path,
-                f"is left out: none of its profiles ({words}) is active",
-                f"--profile {profiles[0][:40]} (or COMPOSE_PROFILES) makes it active; required: false "
-                "does without it",
+                f"is disabled: none of its profiles ({words}) is active",
+                f"enable it with --profile {profiles[0][:40]} or COMPOSE_PROFILES, or set "
+                "required: false",
             )
     if names:
         group.put("depends_on", list(dict.fromkeys(names)), section.at("depends_on"))
@@ -390,7 +390,7 @@ def _on_failure(healthcheck: ComposeSection) -> str:
     if x_cube is None:
         return "ignore"
     if x_cube not in ({"on_failure": "restart"}, {"on_failure": "ignore"}):
-        healthcheck.error("x-cube", "is not accepted", "write x-cube: { on_failure: restart }")
+        healthcheck.error("x-cube", "is not accepted", "use x-cube: { on_failure: restart }")
         return "ignore"
     return "restart" if x_cube == {"on_failure": "restart"} else "ignore"
 
@@ -401,7 +401,10 @@ def _check_command(inner: ComposeSection) -> list[str] | None:
     if value is None:
         times = ("interval", "timeout", "retries", "start_period")
         if not inner.flag("disable") and any(map(inner.has, times)):
-            problem = "the image's HEALTHCHECK is used, with its own times; to set them, add a test"
+            problem = (
+                "the image's HEALTHCHECK is used, with its own timing settings; to override them, "
+                "add a test"
+            )
             inner.reading.note(inner.path, problem)
         return None
     if value == "NONE":
@@ -411,7 +414,11 @@ def _check_command(inner: ComposeSection) -> list[str] | None:
     argv = inner.words("test")
     if not argv:
         if inner.flag("disable") is not True:
-            inner.error("test", "is required", 'write ["CMD", "true"] or a line for the shell')
+            inner.error(
+                "test",
+                "is required",
+                'use a list such as ["CMD", "true"], or a shell command string',
+            )
         return None
     first, rest = argv[0], argv[1:]
     if first == "NONE":
@@ -421,7 +428,11 @@ def _check_command(inner: ComposeSection) -> list[str] | None:
     if first == "CMD-SHELL" and rest:
         return [*SHELL, *rest]  # the shell runs the first word, and the others become $0, $1, …
     if first in ("CMD", "CMD-SHELL"):
-        inner.error("test", f"has no command after {first}", f'write ["{first}", "true"]')
+        inner.error(
+            "test", f"has no command after {first}", f'add a command, as in ["{first}", "true"]'
+        )
         return None
-    inner.error("test", f"{shown(first)} does not begin a test", "accepted: CMD, CMD-SHELL, NONE")
+    inner.error(
+        "test", f"{shown(first)} is not a valid first item", "accepted: CMD, CMD-SHELL, NONE"
+    )
     return None

@@ -26,14 +26,14 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
         given, is_external = inner.name()
         sources = [key for key in SOURCES if inner.has(key)]
         if is_external and sources:
-            inner.error(sources[0], "conflicts with external: true", "keep one of the two")
+            inner.error(sources[0], "conflicts with external: true", "remove one of them")
         elif not is_external and not sources and not inner.has("driver"):
             accepted = ", ".join(
                 key for key in SOURCES if kind is StoredKind.CONFIG or key != "content"
             )
             inner.error("external", f"has no value: {accepted} or external: true is required")
         elif len(sources) > 1:
-            inner.error(sources[1], f"conflicts with {sources[0]}", "keep one of the two")
+            inner.error(sources[1], f"conflicts with {sources[0]}", "remove one of them")
         file = tree.get("file") if isinstance(tree, dict) else None
         if (mode := root.reading.inputs.file_modes.get(str(file))) is not None:
             root.reading.stored_modes[kind.value, name] = mode
@@ -80,8 +80,9 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
     if not reading.inputs.directory:
         reading.errors.add(
             path,
-            f"the API does not store a {ref.kind} with a job",
-            f"cube run FILE does; or store it as {shown(ref.name)[1:-1]}, and write external: true",
+            f"the API cannot store a {ref.kind} as part of a job",
+            f"deploy with `cube run FILE`, or store it as {shown(ref.name)[1:-1]} and set "
+            "external: true",
         )
         return
     data: bytes | None
@@ -109,18 +110,20 @@ def add_value(reading: Reading, path: str, value: ValueToStore) -> bool:
     if len(value.data) > bytes_max:
         reading.errors.add(
             path,
-            f"{shown(value.origin)} is larger than {format_size(bytes_max)}, the most that a "
-            f"{value.ref.kind} has",
-            "put it into the image, or into a volume",
+            f"{shown(value.origin)} is larger than {format_size(bytes_max)}, the maximum size of "
+            f"a {value.ref.kind}",
+            "put it in the image or in a volume",
         )
         return False
     if not value.data and value.ref.kind is StoredKind.SECRET:
-        reading.errors.add(path, f"{shown(value.origin)} is empty, and a secret is not")
+        reading.errors.add(path, f"{shown(value.origin)} is empty, but a secret must have a value")
         return False
     known = reading.to_store.setdefault(value.ref, value)
     if known.data != value.data:
         reading.errors.add(
-            path, f"would be {value.ref}, as {shown(known.origin)} is", "name: OTHER"
+            path,
+            f"maps to {value.ref}, which is already used for {shown(known.origin)}",
+            "give it a different name with name: OTHER",
         )
         return False
     return True

@@ -31,7 +31,7 @@ def read_tmpfs_options(reading: Reading, at: str, options: str) -> dict[str, obj
             mount["read_only"] = option == "ro"
         elif option not in _DEFAULTS:
             accepted = f"accepted: size=64m, mode=0700, uid=N, gid=N, ro, exec, {TMPFS_ACCEPTED}"
-            reading.errors.add(at, f"the option {shown(option)} is not honoured", accepted)
+            reading.errors.add(at, f"the option {shown(option)} is not supported", accepted)
     if passed_on:
         mount["options"] = ",".join(passed_on)
     return mount

@@ -31,12 +31,14 @@ def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, obj
     reading, at = volume.reading, volume.at("driver_opts")
     for key in sorted(given.keys() - {"type", "device", "o"}):
         reading.errors.add(
-            at, f"the option {shown(key)} is not honoured", "accepted: type, device, o"
+            at, f"the option {shown(key)} is not supported", "accepted: type, device, o"
         )
     fs_type, device, options = (given.get(key) or "" for key in ("type", "device", "o"))
     words = [word.strip() for word in options.split(",")]
     if not device or not (fs_type or _BIND.intersection(words)):
-        reading.errors.add(at, "needs a type and a device", "write type: nfs and device: :/path")
+        reading.errors.add(
+            at, "requires a type and a device", "for example, set type: nfs and device: :/path"
+        )
         return None
     if _BIND.intersection(words):
         return _bind(reading, at, device, words)
@@ -48,13 +50,14 @@ def driver_mount(volume: ComposeSection, name: str, users: int) -> dict[str, obj
         mount["options_secret"] = _store(reading, at, name, credentials)
     if fs_type in NETWORK_FS_TYPES:
         sentence = (
-            "tasks on all nodes share this network volume, and Cube neither moves it nor backs it "
-            "up; give a database x-cube: {at_most_one: true}"
+            "containers on all nodes share this network volume, and Cube neither moves it nor "
+            "backs it up; for a database service, set x-cube: {at_most_one: true}"
         )
     else:
         sentence = (
-            f"each node has a {shown(device, 120)} of its own: tasks stay on the one where they "
-            "first run, which deploy.placement.constraints can name; Cube does not back it up"
+            f"each node has its own {shown(device, 120)}, which Cube does not back up; containers "
+            "stay on the node where they first run, which you can select with "
+            "deploy.placement.constraints"
         )
     reading.note(at, sentence)
     return mount
@@ -70,13 +73,13 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
         elif word not in _BIND | _BIND_DEFAULTS:
             reading.note(
                 at,
-                f"the option {shown(word.partition('=')[0])} is not set on a bind mount; set "
-                "it where the node mounts that directory",
+                f"the option {shown(word.partition('=')[0])} is ignored for a bind mount; set it "
+                "when mounting that directory on the node",
             )
     reading.note(
         at,
         "becomes a bind mount, so an empty directory is not filled with the image's files, and "
-        "Cube does not back up a directory of a node; remove driver_opts if you need either",
+        "Cube does not back up host directories; remove driver_opts if you need either",
     )
     return mount
 
@@ -84,15 +87,16 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
 def _tmpfs(reading: Reading, at: str, options: str, users: int) -> dict[str, object] | None:
     if users > 1:
         sentence = (
-            "services cannot share a tmpfs, so this is an ordinary volume: it is on disk, keeps its "
-            "files and has none of the options; give each service its own tmpfs if it can do "
-            "without the others' files"
+            "services cannot share a tmpfs, so this becomes a persistent volume on disk and its "
+            "options are ignored; if the services do not need to share files, give each its own "
+            "tmpfs"
         )
         reading.note(at, sentence, Weight.DANGER)
         return None
     reading.note(
         at,
-        "becomes a tmpfs of each task, with nosuid and nodev, which starts without the image's files",
+        "becomes a separate tmpfs in each container, mounted with nosuid and nodev and not filled "
+        "with the image's files",
         Weight.NOTE,
     )
     return read_tmpfs_options(reading, at, f"exec,{options}")  # a volume is not noexec
@@ -104,6 +108,6 @@ def _store(reading: Reading, at: str, volume: str, credentials: str) -> str:
     if reading.inputs.directory:
         add_value(reading, at, ValueToStore(ref, credentials.encode(), at))
     else:
-        problem = "has a password, and the API does not store a secret with a job"
-        reading.errors.add(at, problem, "cube run FILE does")
+        problem = "contains a password, but the API cannot store a secret as part of a job"
+        reading.errors.add(at, problem, "deploy with `cube run FILE`")
     return ref.name

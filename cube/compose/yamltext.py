@@ -88,9 +88,9 @@ def yaml_documents(data: bytes) -> list[object]:
         mark = error.problem_mark
         where = "" if mark is None else f" (at line {mark.line + 1}, column {mark.column + 1})"
         problem = " ".join(str(part) for part in (error.context, error.problem) if part)
-        _reject(f"is not YAML: {problem[:PROBLEM_CHARS_MAX]}{where}")
+        _reject(f"is not valid YAML: {problem[:PROBLEM_CHARS_MAX]}{where}")
     except yaml.YAMLError:
-        _reject("is not YAML: it contains a character that YAML does not allow")
+        _reject("is not valid YAML: it contains a character that YAML does not allow")
     except RecursionError:
         _reject("is not a compose file: lists or maps are nested too deeply")
 
@@ -183,7 +183,7 @@ class _Builder:
 
     def _key(self, event: object, frame: _Frame, text: str) -> None:
         if (tag := getattr(event, "tag", None)) in _MERGE_TAGS:
-            _reject(f"has {tag} on a key: it belongs before the value {_at(event)}")
+            _reject(f"has {tag} on a key; put the tag before the value {_at(event)}")
         is_plain, _ = getattr(event, "implicit", (False, False))
         frame.is_merge = text == "<<" and (is_plain or tag == _MERGE_KEY_TAG)
         if is_plain and text in _NULL:
@@ -197,13 +197,11 @@ class _Builder:
         name = getattr(event, "anchor", "")
         anchored = self._anchors.get(name)
         if anchored is None:
-            _reject(
-                f"names an anchor, {shown('*' + str(name))}, that is not set before {_at(event)}"
-            )
+            _reject(f"refers to an undefined anchor {shown('*' + str(name))} {_at(event)}")
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
             if not isinstance(anchored.value, str):
-                _reject(f"has an alias as a key, and its value is not text {_at(event)}")
+                _reject(f"uses an alias as a key, but its value is not a string {_at(event)}")
             self._key(event, frame, anchored.value)
             return
         self._add(event, anchored, None)
@@ -232,16 +230,14 @@ class _Builder:
             if isinstance(part, dict):
                 frame.merges.append(part)
             else:
-                self._add_error(
-                    frame.path, "<<", f"merges maps, and this is not a map {_at(event)}"
-                )
+                self._add_error(frame.path, "<<", f"only maps can be merged {_at(event)}")
 
     def _grow(self, event: object, frame: _Frame, nodes: int, chars: int) -> None:
         frame.nodes += nodes
         frame.chars += chars
         self._written += 1
         if self._written > NODES_MAX or frame.nodes > EXPANDED_NODES_MAX or frame.chars > CHARS_MAX:
-            _reject(f"is too large once its aliases are written out {_at(event)}")
+            _reject(f"is too large after expanding its aliases {_at(event)}")
 
     def _path(self) -> str:
         if not self._frames:
@@ -256,7 +252,7 @@ class _Builder:
             self._errors.append(ConfigError(join(path, key), problem))
 
     def _reject_tag(self, event: object, tag: str) -> None:
-        _reject(f"has a tag, {shown(tag)}, that is not read {_at(event)}")
+        _reject(f"has an unsupported tag {shown(tag)} {_at(event)}")
 
 
 def scalar(text: str) -> object:

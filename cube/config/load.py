@@ -170,8 +170,10 @@ def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, ob
         config = msgspec.structs.replace(config, node=node)
     backups = config.backup.directory
     if backups and Path(backups).is_relative_to(os.path.abspath(config.node.data_dir)):
-        problem = f"{backups} is in the data directory, and would be lost with it"
-        raise BadConfig([ConfigError("backup.directory", problem, "a directory on another disk")])
+        problem = f"{backups} is inside the data directory, so the backups would be lost with it"
+        raise BadConfig(
+            [ConfigError("backup.directory", problem, "choose a directory on another disk")]
+        )
     return config
 
 
@@ -310,15 +312,15 @@ def _node(
 ) -> NodeSection:
     values = section.read(NodeSection, _BOUNDS)
     if values["name"] and not _NODE_NAME.fullmatch(values["name"]):
-        hint = "accepted: letters, digits, - and ., at most 63"
-        section.error("name", f"{shown(values['name'])} is not a name for a node", hint)
+        hint = "accepted: up to 63 letters, digits, hyphens and dots"
+        section.error("name", f"{shown(values['name'])} is not a valid node name", hint)
     inner = SectionReader(section.errors, "node.reserved", section.raw("reserved"), reserved)
     values["reserved"] = _read_section(inner, ReservedSection)
     values["labels"] = section.labels("labels", labels)
     for field in ("cpu_milli", "memory_bytes", "disk_bytes"):
         if 0 < values[field] <= getattr(values["reserved"], field):
             key = field.partition("_")[0]
-            inner.error(key, f"leaves no {key} for tasks", f"it is as much as node.{key}")
+            inner.error(key, f"leaves no {key} for tasks", f"set it lower than node.{key}")
     section.close({"datadir": "data_dir", "tags": "labels", "meta": "labels"})
     return NodeSection(**values)
 
@@ -330,11 +332,13 @@ def _bind(section: SectionReader, insecure: bool) -> BindSection:
     for key in ("http", "raft", "gossip"):
         other = taken.setdefault(values[key], key)
         if other != key and section.ok(key, other):
-            section.error(key, f"{values[key]} is the port of {other} too")
+            section.error(key, f"{values[key]} is already used as the {other} port")
     for key in ("address", "advertise", "public"):
         if values[key] and not _is_host(values[key]):
             section.error(
-                key, f"{shown(values[key])} is not an address", "write 10.0.0.1, without port"
+                key,
+                f"{shown(values[key])} is not a valid address",
+                "use an address such as 10.0.0.1, without a port",
             )
     if section.ok("address", "advertise"):
         advertise = values["advertise"]
@@ -349,17 +353,19 @@ def _bind(section: SectionReader, insecure: bool) -> BindSection:
             is_open = is_unspecified(values["address"])
             values["advertise"] = "" if is_open else values["address"]
         elif is_unspecified(advertise):
-            section.error("advertise", "must be an address that others can reach")
+            section.error("advertise", "must be an address that other hosts can reach")
         for key in ("address", "advertise"):
             if insecure and section.ok(key) and not is_loopback(values[key]):
-                hint = "leave --insecure out, or bind to 127.0.0.1"
-                section.error(key, f"--insecure is for loopback only, not {values[key]}", hint)
+                hint = "remove --insecure, or bind to 127.0.0.1"
+                section.error(
+                    key, f"--insecure requires a loopback address, not {values[key]}", hint
+                )
     if (public := values["public"]) and section.ok("public"):
         if is_unspecified(public):
-            section.error("public", "must be an address that others can reach")
+            section.error("public", "must be an address that other hosts can reach")
         elif insecure and not is_loopback(public):
-            problem = f"--insecure is for loopback only, not {public}"
-            section.error("public", problem, "leave --insecure out")
+            problem = f"--insecure requires a loopback address, not {public}"
+            section.error("public", problem, "remove --insecure")
     section.close({"host": "address", "port": "http", "port_first": "port_range"})
     return BindSection(**values)
 
@@ -370,8 +376,8 @@ def _port_range(section: SectionReader) -> tuple[int, int]:
     match = _RANGE.fullmatch(text)
     first, last = (int(match[1]), int(match[2])) if match else (0, 0)
     if not PORT_FIRST_MIN <= first <= last <= 65_535:
-        hint = f'write "20000-29999", within {PORT_FIRST_MIN}-65535'
-        section.error("port_range", f"{shown(text)} is not a range of ports", hint)
+        hint = f'use a range such as "20000-29999", within {PORT_FIRST_MIN}-65535'
+        section.error("port_range", f"{shown(text)} is not a valid port range", hint)
         return default.port_first, default.port_last
     return first, last
 
@@ -379,7 +385,7 @@ def _port_range(section: SectionReader) -> tuple[int, int]:
 def _cluster(section: SectionReader, insecure: bool) -> ClusterSection:
     values = section.read(ClusterSection, _BOUNDS)
     if not _HOST.fullmatch(values["name"]) or len(values["name"]) > 63:
-        section.error("name", f"{shown(values['name'])} is not a name for a cluster")
+        section.error("name", f"{shown(values['name'])} is not a valid cluster name")
     if section.ok("restart_grace") and values["restart_grace_ms"] > AWAY_MS_MAX:
         section.error("restart_grace", f"must be at most {format_duration(AWAY_MS_MAX)}")
     addresses: dict[str, None] = {}
@@ -387,15 +393,15 @@ def _cluster(section: SectionReader, insecure: bool) -> ClusterSection:
         if address := parse_address(text):
             addresses[address] = None
         else:
-            section.error("join", f"{shown(text)} is not an address", "write HOST or HOST:PORT")
+            section.error("join", f"{shown(text)} is not a valid address", "use HOST or HOST:PORT")
     values["join"] = tuple(addresses)
     expect = values["bootstrap_expect"]
     if expect and section.ok("bootstrap_expect", "join"):
         if len(addresses) != expect:
-            problem = f"{expect} needs the same list of {expect} addresses in join on every host"
-            section.error("bootstrap_expect", problem, f"join names {len(addresses)}")
+            problem = f"is {expect}, so join must list the same {expect} addresses on every host"
+            section.error("bootstrap_expect", problem, f"join currently lists {len(addresses)}")
         if not values["secret_file"] and not insecure:
-            hint = "cube cluster new-secret makes one for all hosts"
+            hint = "create one with `cube cluster new-secret` and copy it to every host"
             section.error("secret_file", "is required with bootstrap_expect", hint)
     section.close({"peers": "join", "seeds": "join", "retry_join": "join"})
     return ClusterSection(**values)
@@ -410,12 +416,16 @@ def _raft(section: SectionReader) -> RaftSection:
         section.error("election_min", "must be more than three times heartbeat")
     if section.ok("election_min", "election_max"):
         if most <= least:
-            section.error("election_max", "must be more than election_min")
+            section.error("election_max", "must be greater than election_min")
         elif most > ELECTION_MS_MAX:
             section.error("election_max", "must be at most 3s")
     if section.ok("voters") and values["voters"] % 2 == 0:
         odd = values["voters"] - 1
-        section.error("voters", "must be odd", f"{values['voters']} survive no more than {odd}")
+        section.error(
+            "voters",
+            "must be odd",
+            f"{values['voters']} voters tolerate no more failures than {odd}",
+        )
     section.close()
     return RaftSection(**values)
 
@@ -440,7 +450,7 @@ def _auth(section: SectionReader) -> AuthSection:
         except ValueError as error:
             section.error("join_token", str(error))
     if settings.join_token and settings.join_token_file:
-        section.error("join_token_file", "there is a join_token too; leave one of them out")
+        section.error("join_token_file", "conflicts with join_token; remove one of them")
     return settings
 
 
@@ -461,21 +471,29 @@ def _process(section: SectionReader) -> ProcessSection:
             section.error("allow", f"{shown(permission)} is not accepted", accepted)
     for user in values["users"]:
         if user != ANY_USER and not _USER.fullmatch(user):
-            hint = f'names or ids, or user:group; "{ANY_USER}" is anybody but root'
-            section.error("users", f"{shown(user)} is not a user", hint)
+            hint = f'use names, ids or user:group; "{ANY_USER}" allows any user except root'
+            section.error("users", f"{shown(user)} is not a valid user", hint)
         elif required_process_privileges(user) == PROCESS_ALLOW_WORDS:
-            section.error("users", f"{shown(user)} is root", 'allow = ["root"] lets tasks be root')
+            section.error(
+                "users", f"{shown(user)} is root", 'set allow = ["root"] to let tasks run as root'
+            )
     if values["user"] and not _USER.fullmatch(values["user"]):
         section.error(
-            "user", f"{shown(values['user'])} is not a user", "a name or id, or user:group"
+            "user",
+            f"{shown(values['user'])} is not a valid user",
+            "use a name, an id or user:group",
         )
     elif required_process_privileges(values["user"]) == PROCESS_ALLOW_WORDS:
-        hint = 'a job that needs it says user = "root", and allow = ["root"] lets it'
-        section.error("user", "tasks are not root unless they ask for it", hint)
+        hint = 'set user = "root" in the job that needs it, and allow = ["root"] on this node'
+        section.error("user", "the default user cannot be root", hint)
     try:
         _ = account_range(values["accounts"])
     except ValueError as error:
-        section.error("accounts", f"{shown(values['accounts'])} {error}", f'"{ACCOUNTS_DEFAULT}"')
+        section.error(
+            "accounts",
+            f"{shown(values['accounts'])} {error}",
+            f'use a range such as "{ACCOUNTS_DEFAULT}"',
+        )
     section.close()
     return ProcessSection(**values)
 
@@ -484,7 +502,7 @@ def _gc(section: SectionReader) -> GcSection:
     values = section.read(GcSection, _BOUNDS)
     if 0 < values["finished_for_ms"] < FINISHED_FOR_MS_MIN:
         least = format_duration(FINISHED_FOR_MS_MIN)
-        section.error("finished_for", f"must be at least {least}, or 0: however old they are")
+        section.error("finished_for", f"must be at least {least}, or 0 for no age limit")
     section.close({"finished": "finished_per_slot", "finished_after": "finished_for"})
     return GcSection(**values)
 
@@ -492,7 +510,7 @@ def _gc(section: SectionReader) -> GcSection:
 def _backup(section: SectionReader) -> BackupSection:
     values = section.read(BackupSection, _BOUNDS)
     if not section.has("directory") and (section.has("every") or section.has("keep")):
-        section.error("directory", "is required for backups", "a directory on another disk")
+        section.error("directory", "is required for backups", "choose a directory on another disk")
     elif values["directory"] and not values["directory"].startswith("/"):
         section.error("directory", f"{shown(values['directory'])} must begin with /")
     section.close({"dir": "directory", "path": "directory", "interval": "every"})
@@ -502,14 +520,16 @@ def _backup(section: SectionReader) -> BackupSection:
 def _network(section: SectionReader) -> NetworkSection:
     values = section.read(NetworkSection, _BOUNDS)
     if 0 < values["mtu"] < MTU_MIN:
-        section.error("mtu", f"must be at least {MTU_MIN}, or 0: as the way to other nodes allows")
+        section.error("mtu", f"must be at least {MTU_MIN}, or 0 to detect it automatically")
     for address in values["dns"]:
         if _ip(address) is None:
             section.error(
-                "dns", f"{shown(address)} is not an address", "write 10.0.0.1, without port"
+                "dns",
+                f"{shown(address)} is not a valid address",
+                "use an address such as 10.0.0.1, without a port",
             )
     if not _INTERFACE.fullmatch(values["interface"]):
-        hint = "accepted: small letters and digits, at most 8"
+        hint = "accepted: up to 8 lowercase letters and digits"
         section.error("interface", f"{shown(values['interface'])} is not a valid prefix", hint)
     section.close({"upstream": "dns", "nameservers": "dns", "listen_port": "port"})
     return NetworkSection(**values)

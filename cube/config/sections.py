@@ -145,7 +145,7 @@ class SectionReader(Table):
             for pair in more.value:
                 name, equals, text = str(pair).partition("=")
                 if not equals:
-                    self.errors.add(more.place, f"{shown(str(pair))} is not KEY=VALUE")
+                    self.errors.add(more.place, f"{shown(str(pair))} is not in the form KEY=VALUE")
                 else:
                     self._label(labels, more.place, name, text)
         return labels
@@ -154,7 +154,7 @@ class SectionReader(Table):
         text = as_text(value)
         if not _LABEL.fullmatch(name):
             hint = "accepted: letters, digits and . _ / -"
-            self.errors.add(place, f"{shown(name)} is not a name for a label", hint)
+            self.errors.add(place, f"{shown(name)} is not a valid label name", hint)
         elif text is None:
             self.errors.add(place, f"must be text, not {kind(value)}")
         elif problem := text_problem(text, chars_max=TEXT_CHARS_MAX):

@@ -50,7 +50,7 @@ ONE_ERROR = [
     ("priority = 0\n" + GROUP, "priority", "between 1 and 100"),
     ("priority = true\n" + GROUP, "priority", "whole number, not true or false"),
     ("priority = 50.5\n" + GROUP, "priority", "whole number, not 50.5"),
-    ("priority = 0x" + "f" * 5000 + "\n" + GROUP, "priority", "that large"),
+    ("priority = 0x" + "f" * 5000 + "\n" + GROUP, "priority", "very large number"),
     ("prioritty = 1\n" + GROUP, "prioritty", "did you mean `priority`?"),
     ("meta.x = 1979-05-27\n" + GROUP, "meta.x", "not a date"),
     # -- cron
@@ -131,7 +131,7 @@ ONE_ERROR = [
     (PROCESS, "groups.g.command", "is required by the process driver"),
     (PROCESS + "command = []", "groups.g.command", "is required"),
     (PROCESS + 'command = [""]', "groups.g.command", "is required"),
-    (PROCESS + 'command = "sh -c x"', "groups.g.command", "list of texts"),
+    (PROCESS + 'command = "sh -c x"', "groups.g.command", "list of strings"),
     (PROCESS + 'command = ["a", 1]', "groups.g.command[1]", "must be text, not a number"),
     (PROCESS + 'command = ["a\\u0000"]', "groups.g.command[0]", "NUL"),
     (PROCESS + 'command = ["a"]\nimage = "i"', "groups.g.image", "not an image"),
@@ -322,7 +322,7 @@ ONE_ERROR = [
         "chooses its address itself",
     ),
     # -- names, networks, sites
-    (GROUP + 'aliases = "db"', "groups.g.aliases", "list of texts"),
+    (GROUP + 'aliases = "db"', "groups.g.aliases", "list of strings"),
     (GROUP + 'aliases = ["a..b"]', "groups.g.aliases[0]", "between dots"),
     (GROUP + 'aliases = ["-a"]', "groups.g.aliases[0]", "not accepted"),
     (GROUP + f'aliases = ["{"a" * 64}"]', "groups.g.aliases[0]", "1 to 63 characters"),

@@ -97,9 +97,9 @@ def _refusal(route: Route, match: Match) -> str:
         return "a site matches only a host name and a path prefix"
     if not is_site(match):
         is_unset = "" in match.host.split(".")
-        hint = " (is a variable not set?)" if is_unset else ""
-        return f"{shown(str(match.site))} is not a name for a site{hint}"
-    return "" if route.port else "the file does not give a valid port for it"
+        hint = " (check for an unset variable)" if is_unset else ""
+        return f"{shown(str(match.site))} is not a valid site name{hint}"
+    return "" if route.port else "the compose file does not specify a valid port for it"
 
 
 def _limit_groups(choices: list[Choice]) -> None:
@@ -115,9 +115,12 @@ def _limit_groups(choices: list[Choice]) -> None:
         group, port, scheme = choice.backend
         taken = sites.setdefault(group, set())
         if ports.setdefault(group, (port, scheme)) != (port, scheme):
-            choice.refusal = f"all sites of a service lead to {port_name(*ports[group])}"
+            choice.refusal = (
+                "all of a service's sites must use the same port, which here is "
+                f"{port_name(*ports[group])}"
+            )
         elif len(taken | {choice.match.site}) > INGRESS_MAX:
-            choice.refusal = f"a service has at most {INGRESS_MAX} sites"
+            choice.refusal = f"a service can have at most {INGRESS_MAX} sites"
         else:
             taken.add(choice.match.site)
 
@@ -151,7 +154,7 @@ def _conflict(choice: Choice, other: Choice) -> str:
         # On a tie, a site with a longer path is assumed to come first.
         is_tie = other.route.priority == choice.route.priority
         takes_over = is_first and not (is_tie and len(theirs.path) < len(mine.path))
-        return f"it would also get the requests for {name}" if takes_over else ""
+        return f"it would also receive the requests for {name}" if takes_over else ""
     if is_preferred or not is_first:
         return ""
     if mine.host != theirs.host:

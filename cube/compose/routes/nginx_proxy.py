@@ -28,7 +28,9 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
     env = service.env
     path = f"{service.path}.environment.VIRTUAL_HOST"
     if env.get("VIRTUAL_HOST_MULTIPORTS"):
-        yield Route(service.group, path, (), problem="Cube does not read VIRTUAL_HOST_MULTIPORTS")
+        yield Route(
+            service.group, path, (), problem="Cube does not support VIRTUAL_HOST_MULTIPORTS"
+        )
         return
     has_other_proxy = any(key.startswith(("traefik.", "caddy")) for key in service.labels)
     # Pi-hole reads a variable of the same name.

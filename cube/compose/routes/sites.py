@@ -104,9 +104,9 @@ def _with_storable_users(reading: Reading, route: Route) -> Route:
     guard = ""
     for name, users in route.users.items():
         if users and not reading.inputs.directory:
-            guard = "its users must be stored in a secret, which only `cube run FILE` does"
+            guard = "its users must be stored in a secret, which requires deploying with `cube run FILE`"
         elif StoredRef(StoredKind.SECRET, name) in reading.to_store:
-            guard = f"its login needs the name of secret {name}"
+            guard = f"its login needs the secret name {name}, which is already in use"
     return msgspec.structs.replace(route, guard=route.guard or guard)
 
 
@@ -122,16 +122,17 @@ def _obstacle(
         settings = str([fields.get(key) for key in ("command", "environment", "volumes")]).lower()
         if _PROXY_GUARD.search(settings):
             return (
-                f"the settings of service {name} may protect them; write x-cube.ingress for each "
-                "service that may be open to everyone"
+                f"the settings of service {name} may restrict access to them; set x-cube.ingress "
+                "on each service that should be public"
             )
         if name in groups and (
             _PROXY_IMAGE.fullmatch(spec.groups[groups[name]].image)
             or _PROXY_SETTING.search(settings)
         ):
             return (
-                f"the project has its own proxy, {name}, which sees only the containers on its node "
-                "and no deploy.labels; remove that service to let Cube serve them"
+                f"the project has its own proxy, {name}, which sees only the containers on its "
+                "node and cannot read deploy.labels; remove that service to let Cube serve the "
+                "routes"
             )
     for name, group in spec.groups.items():
         for port in group.ports.values():
@@ -139,13 +140,13 @@ def _obstacle(
             if port.protocol is Protocol.TCP and number in (HTTP_PORT, HTTPS_PORT):
                 return f"sites need port {number}; remove it from the ports of service {name}"
     if sum(len(route.matches) for route in routes) > MATCHES_MAX:
-        return f"there are more than {MATCHES_MAX}; write x-cube.ingress instead"
+        return f"there are more than {MATCHES_MAX} routes; use x-cube.ingress instead"
     return ""
 
 
 def _exclusion(group: GroupSpec) -> str:
     if group.docker.network_mode:
-        return "the service has a network_mode"
+        return "the service sets network_mode"
     if group.middlewares:
         return "x-cube.middlewares requires x-cube.ingress"
     return "the service runs only once" if group.one_shot else ""
@@ -174,7 +175,8 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
             draft.put("ports.http", {"target": port}, origin)
         elif (existing.target, existing.protocol) != (port, Protocol.TCP):
             refusal = (
-                f"sites lead to the port called http, and in service {name} that is another one"
+                f"sites use the port named http, but service {name} gives that name to a "
+                "different port"
             )
     try:
         if not refusal:
@@ -233,14 +235,14 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         urls = ", ".join(f"https://{site}{' (protected)' * (site in locked)}" for site in sites)
         parts = [f"Cube serves {urls} from {port_name(route.port, route.scheme)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):
-            parts.append("a name that is not public gets a certificate from the cluster")
+            parts.append("non-public names get a certificate issued by the cluster")
         if any(map(is_wildcard, sites)):
-            parts.append("* stands for any one label")
+            parts.append("* matches a single DNS label")
         if any(choice.match.site.path for choice in found):
             parts.append("a path matches only whole segments")
         files = {name for one in found for name, users in one.route.users.items() if not users}
-        parts += [f"secret {name} stands for the usersfile" for name in sorted(files)]
-        parts += [route.remark, "x-cube: {ingress: []} turns this off"]
+        parts += [f"secret {name} replaces the usersfile" for name in sorted(files)]
+        parts += [route.remark, "to disable this, set x-cube: {ingress: []}"]
         reading.conversions.append(
             f"{reading.errors.at(route.path)}: {'; '.join(filter(None, parts))}"
         )
@@ -250,7 +252,7 @@ def _warn(reading: Reading, route: Route, sites: list[str], why: str) -> None:
     names = ", ".join(sites)
     port = f"ports: {{http: {{target: {max(route.port, 0) or 'PORT'}}}}}"
     advice = f"x-cube: {{ingress: [{names or 'HOST'}], {port}}}"
-    without = " without that, open to everyone" if route.guard else ", open to everyone"
+    without = " without that feature, open to everyone" if route.guard else ", open to everyone"
     if route.middlewares and not route.guard:
         without = f" without the route's middlewares{without}"
     sentence = f"{names or 'a route'} is not served: {why}; {advice} adds a site{without}"

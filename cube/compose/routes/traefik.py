@@ -86,7 +86,7 @@ def traefik_routes(services: Sequence[Service]) -> list[Route]:
             enable and not under(service.labels, "traefik.http.middlewares.")
         )
         if wants_route and not found:
-            problem = "no label has a rule that leads to the service"
+            problem = "no label defines a routing rule for the service"
             found = [Route(service.group, service.labels_path, (), problem=problem)]
         if guard := _instance_guard(service):
             found = [msgspec.structs.replace(route, guard=guard) for route in found]
@@ -231,7 +231,11 @@ def _sticky_cookie(service: Service, options: _Options) -> str:
 
 def _port_remark(service: Service, written: str | None) -> str:
     is_assumed = not written and len(service.ports) > 1
-    return "that is its lowest port, so name another in a label if needed" if is_assumed else ""
+    return (
+        "this is the service's lowest port, so specify another in a label if needed"
+        if is_assumed
+        else ""
+    )
 
 
 def _has_service_middleware(service: Service) -> bool:
@@ -262,9 +266,9 @@ def _backend(service: Service, router: _Options) -> tuple[_Options, str]:
     defined = by_name(service.labels, "traefik.http.services.")
     name = OWN_PROVIDER.sub("", router.get("service", "").lower())
     if name and name not in defined:
-        return {}, f"it leads to {shown(name)}, which this service's labels do not define"
+        return {}, f"the router points to {shown(name)}, which this service's labels do not define"
     if not name and len(defined) > 1:
-        return {}, "the router does not say which Traefik service it leads to"
+        return {}, "the router does not specify which Traefik service to use"
     options = defined[name] if name else next(iter(defined.values()), {})
     scheme = options.get("loadbalancer.server.scheme")
     if problem := scheme_problem(scheme):

@@ -54,13 +54,13 @@ def login_problem(options: Options) -> str:
     try:
         parse_users(_users(options))
     except BadPacket as error:
-        return f"{error} (in a label, write each $ as $$)"
+        return f"{error} (in a label, escape each $ as $$)"
     return ""
 
 
 def access_remark(used: list[Options]) -> str:
     has_ipv6 = any(":" in text for options in used for text in _ranges(options))
-    return "the allow list's IPv6 ranges admit nobody" if has_ipv6 else ""
+    return "the allow list's IPv6 ranges match no clients" if has_ipv6 else ""
 
 
 def _secret(options: Options) -> str:

@@ -62,11 +62,11 @@ class SiteRights(msgspec.Struct, frozen=True):
         if is_wildcard(site) and self.level < WILDCARDS_LEVEL:
             return "wildcards are available once the cluster's upgrade is complete"
         if site_name(site).host == self.dashboard_site:
-            return "that name is the cluster's dashboard_site"
+            return "that name is already used as the cluster's dashboard_site"
         if self.app and not self.grants.may_use(name):
             return f"an operator must first run `cube app grant {self.app} {name}`"
         if owner := self.owners.get(site):
-            return "" if owner == job else f"{self._shown(owner)} has that site"
+            return "" if owner == job else f"{self._shown(owner)} already uses that site"
         host = site_name(site).host
         if not self._users(host):
             host = wildcard_of(host)
@@ -95,9 +95,9 @@ def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
         steps = spec.groups[sites[site_name(site)]].middlewares
         if any(step.may_restrict and step.applies_to(site) for step in steps):
             for outer in (str(other) for other in sites if _contains(other, site_name(site))):
-                reasons.setdefault(outer, f"it would also get the requests for {site}")
+                reasons.setdefault(outer, f"it would also receive the requests for {site}")
     warnings = [
-        f"{site} does not lead to service {name} after all: {reasons[site]}"
+        f"{site} will not be routed to service {name}: {reasons[site]}"
         for name, group in spec.groups.items()
         for site in group.ingress
         if site in reasons

@@ -84,10 +84,10 @@ def split_address(address: str) -> tuple[str, int]:
     is_bracketed = host.startswith("[") and host.endswith("]")
     bare = host[1:-1] if is_bracketed else host
     if not colon or not bare or (":" in bare) is not is_bracketed or set(bare) & set("[]"):
-        raise ValueError(f"not host:port: {address[:300]!r}")
+        raise ValueError(f"expected host:port, got {address[:300]!r}")
     port = whole_number(port_text, 5)
     if port is None:
-        raise ValueError(f"not host:port: {address[:300]!r}")
+        raise ValueError(f"expected host:port, got {address[:300]!r}")
     if not 0 < port <= PORT_MAX:
-        raise ValueError(f"no port: {address[:300]!r}")
+        raise ValueError(f"port out of range: {address[:300]!r}")
     return bare, port

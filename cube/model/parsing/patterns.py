@@ -72,7 +72,7 @@ def _compiled(pattern: str) -> _Pattern | str:
     try:
         compiled: _Pattern = re2.compile(pattern, options)
     except UnicodeEncodeError:
-        return "is not a regular expression: it contains half a character"
+        return "is not a valid regular expression: it contains an unpaired Unicode surrogate"
     except re2.error as error:
         message = error.args[0].decode(errors="replace")
         note = f" ({_NOT_SUPPORTED})" if message.startswith(_UNSUPPORTED_SYNTAX_ERRORS) else ""

@@ -100,7 +100,7 @@ def shown(value: object, chars: int = VALUE_CHARS_SHOWN) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):
-        return str(value) if abs(value) < NUMBER_END else "a number that large"
+        return str(value) if abs(value) < NUMBER_END else "a very large number"
     if isinstance(value, float):
         return repr(value)
     return kind(value)
@@ -207,7 +207,7 @@ class Table:
                 self.errors.more += 1
                 continue
             if not isinstance(key, str):
-                self.errors.add(self.path, f"has a key that is {kind(key)}; keys are text")
+                self.errors.add(self.path, f"has a key that is {kind(key)}; keys must be strings")
                 continue
             self.errors.add(
                 self.at(key), UNKNOWN_KEY, _unknown_key_hint(key, known, synonyms or {})
@@ -322,7 +322,7 @@ class Table:
             return default
         # an integer such as 10**400 would overflow a float
         if isinstance(value, int) and abs(value) > INTEGER_MAX:
-            self.error(key, "is a number far out of range")
+            self.error(key, "is out of range")
             return default
         if isinstance(value, str) and (problem := text_problem(value)):
             self.error(key, problem)
@@ -344,7 +344,7 @@ class Table:
             self.error(key, f"must be a list, not {kind(value)}")
             return []
         if len(value) > items_max:
-            self.error(key, f"has {len(value)} members; at most {items_max} are accepted")
+            self.error(key, f"has {len(value)} items; at most {items_max} are accepted")
             return []
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
@@ -364,7 +364,7 @@ class Table:
         """
         if isinstance(self._tree.get(key), str):
             self._known[key] = None
-            self.error(key, "must be a list of texts, not text", 'write ["…", "…"]')
+            self.error(key, "must be a list of strings, not a single string", 'use ["…", "…"]')
             return ()
         strings: list[str] = []
         total = 0
@@ -382,7 +382,7 @@ class Table:
                 strings.append(item)
                 total += len(item.encode())
         if total > bytes_max:
-            self.error(key, f"is {total} bytes long in all; at most {bytes_max} are accepted")
+            self.error(key, f"is {total} bytes long in total; at most {bytes_max} are accepted")
         return tuple(strings) if self.ok(key) else ()
 
     def inner(self, key: str, tree: object) -> Table:
@@ -401,7 +401,7 @@ class Table:
         """Read a list of tables, written `[[…]]` in TOML."""
         if isinstance(self._tree.get(key), dict):
             self._known[key] = None
-            self.error(key, "must be a list of tables, not a table", "write [[…]] in TOML")
+            self.error(key, "must be a list of tables, not a table", "use [[…]] in TOML")
             return []
         return [Table(self.errors, path, item) for path, item in self.items(key, items_max)]
 

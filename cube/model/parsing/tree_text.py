@@ -59,11 +59,11 @@ def toml_tree(data: bytes) -> dict[str, object]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        _reject(f"is not TOML: {_truncate(_with_position(str(error), text))}")
+        _reject(f"is not valid TOML: {_truncate(_with_position(str(error), text))}")
     except RecursionError:
-        _reject("is not a job or a configuration: lists or tables are nested too deeply")
+        _reject("is not a valid job or configuration file: lists or tables are nested too deeply")
     except ValueError:  # an integer of more than 4,300 digits, or a date that does not exist
-        _reject("is not TOML: a number or a date in it is out of range")
+        _reject("is not valid TOML: a number or date is out of range")
 
 
 def _check_structure(text: str) -> None:
@@ -72,7 +72,7 @@ def _check_structure(text: str) -> None:
     Strings and comments must already have been removed from `text`.
     """
     if text.count(".") > DOTS_MAX:
-        _reject(f"the keys have more than {DOTS_MAX} dots in all")
+        _reject(f"the keys have more than {DOTS_MAX} dots in total")
     if sum(map(text.count, "\n=,{}")) > PIECES_MAX:
         _reject(f"has more than {PIECES_MAX} keys, values and lines")
     pieces = _BREAK.split(text)
@@ -96,16 +96,16 @@ def json_tree(data: bytes) -> object:
         tree: object = json.loads(text, object_pairs_hook=_object, parse_int=limited_int)
     except json.JSONDecodeError as error:
         where = f"(at line {error.lineno}, column {error.colno})"
-        _reject(f"is not JSON: {_truncate(error.msg)} {where}")
+        _reject(f"is not valid JSON: {_truncate(error.msg)} {where}")
     except RecursionError:
-        _reject("is not a job: lists or objects are nested too deeply")
+        _reject("is not a valid job: lists or objects are nested too deeply")
     return tree
 
 
 def decoded(data: bytes, bytes_max: int = TEXT_BYTES_MAX) -> str:
     """Decode a file's contents. Raise BadConfig if the file is too long or not UTF-8."""
     if len(data) > bytes_max:
-        _reject(f"is {len(data)} bytes long; at most {bytes_max} are read")
+        _reject(f"is {len(data)} bytes long; at most {bytes_max} are accepted")
     try:
         return data.decode("utf-8-sig")  # editors on Windows write a byte order mark
     except UnicodeDecodeError as error:

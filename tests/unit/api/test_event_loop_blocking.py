@@ -144,7 +144,7 @@ async def test_malicious_request_bodies_are_handled_without_hanging_or_server_er
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("".join(f"[a.b{n}.c.d]\n" for n in range(7_000)), "dots in all"),
+        ("".join(f"[a.b{n}.c.d]\n" for n in range(7_000)), "dots in total"),
         ("a=[" + "1," * 100_001 + "]", "keys, values and lines"),
         ("a=" + "9" * 20_000, "outside quotes"),
     ],

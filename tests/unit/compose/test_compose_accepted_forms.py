@@ -117,7 +117,7 @@ def test_command_line_ends_at_a_shell_operator(
     line: str, words: tuple[str, ...], is_cut: bool
 ) -> None:
     assert service({"command": line}).command == words
-    assert ("no shell runs it" in warnings({"command": line})) is is_cut
+    assert ("not run by a shell" in warnings({"command": line})) is is_cut
 
 
 def test_network_mode_may_name_the_container_of_another_service() -> None:

@@ -87,10 +87,18 @@ def test_services_with_identical_build_sections_share_one_image_build() -> None:
     [
         ({"contxt": "."}, "contxt", "did you mean `context`?"),
         ({"secrets": ["nmp"]}, "secrets[0]", "there is no secret"),
-        ({"secrets": ["far"]}, "secrets[0]", "a build reads no secret of the cluster"),
+        (
+            {"secrets": ["far"]},
+            "secrets[0]",
+            "builds cannot use secrets that are stored in the cluster",
+        ),
         ({"dockerfile": "a", "dockerfile_inline": "b"}, "dockerfile_inline", "conflicts with"),
         ({"additional_contexts": {"a": "service:db"}}, "additional_contexts.a", "is not a service"),
-        ({"additional_contexts": {"a": "service:web"}}, "additional_contexts", "cycle"),
+        (
+            {"additional_contexts": {"a": "service:web"}},
+            "additional_contexts",
+            "circular dependency",
+        ),
     ],
 )
 def test_error_for_an_invalid_build_section_gives_the_path_of_the_key(

@@ -47,7 +47,7 @@ def test_label_file_sees_earlier_label_files_but_not_the_shell() -> None:
 def test_unset_variable_in_a_file_is_reported(key: str) -> None:
     file = {"services": {"web": {"image": "a", key: "a.env"}}}
     found = composed(file, around({}, {"a.env": "A=1\nURL=db://$ACCOUNT@db"}))
-    assert "a.env:2: ACCOUNT is not set, and is taken as empty" in "\n".join(found.notes)
+    assert "a.env:2: ACCOUNT is not set, and defaults to an empty string" in "\n".join(found.notes)
 
 
 def test_unset_variable_inside_the_projects_dotenv_file_gets_a_warning() -> None:
@@ -55,4 +55,4 @@ def test_unset_variable_inside_the_projects_dotenv_file_gets_a_warning() -> None
     file = "services: {a: {image: i, environment: [PASSWORD]}}"
     found = composed(file, around(files={".env": "PASSWORD=pa$word\n"}))
     assert found.spec.groups["a"].env == {"PASSWORD": "pa"}
-    assert ".env:1: word is not set, and is taken as empty" in "\n".join(found.warnings)
+    assert ".env:1: word is not set, and defaults to an empty string" in "\n".join(found.warnings)

@@ -65,7 +65,7 @@ def test_bind_mount_of_missing_or_empty_directory_becomes_a_volume(
     found = composed(web(volume), mounted(data=there))
     assert shown(found) == [("volume", "shop.data", "/data")]
     assert found.notes[0].startswith(
-        'services.web.volumes[0]: "data" has no files yet: its data is in the volume shop.data'
+        'services.web.volumes[0]: "data" has no files yet; its data is stored in the volume shop.data'
     )
 
 
@@ -221,19 +221,22 @@ def test_bind_mount_of_local_files_that_cannot_be_copied_to_nodes_is_rejected(
 ) -> None:
     found = errors(web("./x:/x"), mounted(x=there))["services.web.volumes[0]"]
     assert "cannot be read (Permission" in found and "cube volume import shop.x" in found
-    assert "write /srv/shop/x:/x to use a node's copy" in found
+    assert "mount /srv/shop/x:/x to use a copy on the node" in found
 
 
 def test_two_paths_that_map_to_the_same_volume_name_are_rejected() -> None:
     found = errors(web("./a/b:/1", "./a_b:/2"))
-    assert 'would be the volume shop.a_b, as "a/b" is' in found["services.web.volumes[1]"]
+    assert (
+        'maps to the volume shop.a_b, which is already used for "a/b"'
+        in found["services.web.volumes[1]"]
+    )
 
 
 def test_relative_mounts_are_rejected_when_submitted_through_the_api() -> None:
     found = errors({"name": "shop", **web("./data:/data", "~/x:/x")}, API)
     for number in (0, 1):
         assert (
-            "is beside the compose file, and the API has no files"
+            "is a local path, which cannot be read through the API"
             in found[f"services.web.volumes[{number}]"]
         )
 
@@ -267,7 +270,7 @@ def test_missing_bind_mount_source_is_created_only_if_it_looks_like_a_data_direc
     found = composed(web(volume))
     (mount,) = found.spec.groups["web"].mounts
     assert (mount.type, mount.create, mount.shared) == (MountType.BIND, is_made, False)
-    assert any("of its own: tasks stay on the one" in note for note in found.notes) is is_made
+    assert any("so containers stay on the node" in note for note in found.notes) is is_made
 
 
 def test_mounted_website_directory_includes_images_and_fonts() -> None:

@@ -125,7 +125,7 @@ def test_swarm_manager_and_worker_role_constraints_are_dropped() -> None:
     ]  # fmt: skip
     wrong = {"deploy": {"placement": {"constraints": ["node.role==boss"]}}}
     assert (
-        "is not an attribute"
+        "is not a supported attribute"
         in service_errors(wrong)["services.web.deploy.placement.constraints[0]"]
     )
 

@@ -199,7 +199,7 @@ def test_new_mount_that_hides_part_of_a_volume_is_reported() -> None:
 
 def test_overlapping_directories_of_a_node_are_reported() -> None:
     found = composed(project(app=["/srv/d/in:/in"], web=["/srv/d:/d:ro"]))
-    assert any("only on the same node" in warning for warning in found.warnings)
+    assert any("only if they run on the same node" in warning for warning in found.warnings)
 
 
 def test_volumes_from_shares_named_and_anonymous_volumes() -> None:
@@ -213,7 +213,7 @@ def test_volumes_from_shares_named_and_anonymous_volumes() -> None:
 
 def test_docker_socket_gets_a_warning() -> None:
     found = composed(project(web=["/var/run/docker.sock:/s:ro"]))
-    assert "only the containers of its own node" in found.warnings[0]
+    assert "only the containers on the same node" in found.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_docker_socket_gets_a_warning() -> None:
 def test_anonymous_volume_is_never_shared_by_accident(services: dict[str, list[object]]) -> None:
     file = project(None, **services) | {"volumes": {"db-data": None}}
     [message] = errors(file).values()
-    assert "belongs to another mount" in message
+    assert "already used by another mount" in message
 
 
 def test_anonymous_volume_may_have_the_name_of_an_unused_volume() -> None:

@@ -92,10 +92,10 @@ CYCLE = {
         ({"file": "", "service": "b"}, "services.web.extends.file", "must be the path of a file"),
         ({"file": ["b.yaml"], "service": "b"}, "services.web.extends.file", "must be the path"),
         ({"file": "a\0b", "service": "b"}, "services.web.extends.file", "must be the path"),
-        ({"file": "https://x/y.yaml", "service": "b"}, "services.web.extends.file", "is elsewhere"),
-        ({"file": "b.yaml"}, "services.web.extends", "must name a service"),
+        ({"file": "https://x/y.yaml", "service": "b"}, "services.web.extends.file", "is remote"),
+        ({"file": "b.yaml"}, "services.web.extends", "must specify a service"),
         ({"file": "list.yaml", "service": "b"}, "list.yaml", "is not a compose file"),
-        ({"file": "not.yaml", "service": "b"}, "not.yaml", "is not YAML"),
+        ({"file": "not.yaml", "service": "b"}, "not.yaml", "is not valid YAML"),
         ({"file": "twice.yaml", "service": "b"}, "twice.yaml: services.b", "given more than once"),
         ({"file": "empty.yaml", "service": "b"}, "empty.yaml: services", "must be a map"),
         (
@@ -131,7 +131,7 @@ def test_unresolvable_compose_extends_is_reported_with_the_yaml_key_at_fault(
 def test_extends_cycle_across_files_is_reported_with_its_full_chain() -> None:
     found = read_errors({MAIN: CYCLE[MAIN]}, CYCLE)
     messages = " ".join(found.values())
-    assert "is a cycle: compose.yaml: a → b.yaml: b → compose.yaml: a" in messages
+    assert "circular reference: compose.yaml: a → b.yaml: b → compose.yaml: a" in messages
 
 
 def test_extends_chain_length_and_file_count_are_limited() -> None:
@@ -144,9 +144,9 @@ def test_extends_chain_length_and_file_count_are_limited() -> None:
     main = text({"s": {"extends": {"file": "f0.yaml", "service": "s"}}})
     assert read({MAIN: main}, chain(CHAIN_MAX - 2)).spec.groups["s"].image == "end"
     found = read_errors({MAIN: main}, chain(CHAIN_MAX + 1))
-    assert any("is a chain of more than" in problem for problem in found.values())
+    assert any("chain of extended services is longer than" in problem for problem in found.values())
     many = {f"s{n}": {"extends": {"file": f"f{n}.yaml", "service": "s"}} for n in range(64)}
-    with pytest.raises(BadConfig, match=f"names more than {FILES_MAX} other files"):
+    with pytest.raises(BadConfig, match=f"refers to more than {FILES_MAX} other files"):
         parse_project((ComposeFile(text(many).encode()),), around())
 
 
@@ -161,7 +161,7 @@ def test_total_size_of_all_compose_files_is_limited() -> None:
         },
         beside,
     )
-    assert "all files together are too large" in found["f5.yaml"]
+    assert "makes the project too large" in found["f5.yaml"]
     assert "f1.yaml" not in found
 
 
@@ -251,12 +251,12 @@ INCLUDED = {
 @pytest.mark.parametrize(
     ("include", "path", "problem"),
     [
-        ("db.yaml", "include", "must be a list, not text (- other.yaml)"),
+        ("db.yaml", "include", "must be a list, not text (use include: [other.yaml])"),
         ({"path": "db.yaml"}, "include", "must be a list, not a table"),
         ([1], "include[0]", "must be the path of a file, not a number"),
         ([None], "include[0]", "must be the path of a file"),
-        ([{}], "include[0]", "must name a file (write path: other.yaml)"),
-        ([{"path": []}], "include[0].path", "must name a file"),
+        ([{}], "include[0]", "must specify a file (add path: other.yaml)"),
+        ([{"path": []}], "include[0].path", "must specify a file"),
         ([{"path": [["db.yaml"]]}], "include[0].path[0]", "must be the path of a file, not a list"),
         ([{"path": "db.yaml", "pth": 1}], "include[0].pth", "unknown key (did you mean `path`?)"),
         (
@@ -269,35 +269,47 @@ INCLUDED = {
             "include[0].env_file",
             'no file "gone.env"',
         ),
-        ([{"path": "same.yaml", "env_file": ["bad.env"]}], "bad.env:1", "is not NAME=VALUE"),
+        (
+            [{"path": "same.yaml", "env_file": ["bad.env"]}],
+            "bad.env:1",
+            "is not in the form NAME=VALUE",
+        ),
         (
             [{"path": "same.yaml", "project_directory": []}],
             "include[0].project_directory",
             "must be",
         ),
-        (["oci://x/y"], "include[0]", "is elsewhere"),
+        (["oci://x/y"], "include[0]", "is remote"),
         (["gone.yaml"], "include[0]", 'there is no file "gone.yaml"'),
-        (["bad.yaml"], "bad.yaml", "is not YAML"),
+        (["bad.yaml"], "bad.yaml", "is not valid YAML"),
         (["db.yaml"], "db.yaml: nonsense", "unknown key"),
         (["list.yaml"], "list.yaml: services", "must be a map, not a list"),
-        (["same.yaml", "other.yaml"], "other.yaml: services.web", "services.web is there already"),
+        (
+            ["same.yaml", "other.yaml"],
+            "other.yaml: services.web",
+            "services.web is already defined differently",
+        ),
         (
             ["vol.yaml"],
             "vol.yaml: volumes.data",
-            "volumes.data is there already, at volumes.data, and",
+            "volumes.data is already defined differently at volumes.data",
         ),
         (
             ["self.yaml"],
             "self.yaml: include[0]",
-            "is a cycle: compose.yaml → self.yaml → self.yaml",
+            "circular include: compose.yaml → self.yaml → self.yaml",
         ),
         (
             ["back.yaml"],
             "back.yaml: include[0]",
-            "is a cycle: compose.yaml → back.yaml → compose.yaml",
+            "circular include: compose.yaml → back.yaml → compose.yaml",
         ),
         (["unset.yaml"], "unset.yaml: services.db.image", "X is not set: why"),
-        (["api.yaml"], "api.yaml: services.db.use_api_socket", "no access to the engine"),
+        (
+            ["api.yaml"],
+            "api.yaml: services.db.use_api_socket",
+            "not given access to the Docker API",
+        ),
     ],
 )
 def test_invalid_compose_include_is_reported_with_the_yaml_key_at_fault(
@@ -336,7 +348,7 @@ def test_include_depth_and_file_count_are_limited() -> None:
     assert list(read({MAIN: main}, deep(DEPTH_MAX - 1)).spec.groups) == ["s"]
     found = read_errors({MAIN: main}, deep(DEPTH_MAX))
     assert (
-        f"is included more than {DEPTH_MAX} files deep"
+        f"includes are nested more than {DEPTH_MAX} levels deep"
         in found[f"f{DEPTH_MAX - 1}.yaml: include[0]"]
     )
     double = {f"f{n}.yaml": f"include: [f{n + 1}.yaml, f{n + 1}.yaml]\n" for n in range(7)}
@@ -354,7 +366,7 @@ def test_api_rejects_references_to_other_compose_files_and_suggests_the_cli() ->
         "and nothing that follows of it"
     )
     for path in found:
-        assert "and the API reads none (the command line resolves it: cube run FILE" in found[path]
+        assert "through the API (use cube run FILE" in found[path]
 
 
 # -- files merged ---------------------------------------------------------------------------------
@@ -538,14 +550,14 @@ def test_errors_in_merged_files_name_the_file_that_set_the_value() -> None:
 @pytest.mark.parametrize(
     ("other", "path", "problem"),
     [
-        ("- a", "o.yaml", "is not a compose file: it holds a list"),
-        ("", "o.yaml", "is not a compose file: it holds nothing"),
-        ("a: [", "o.yaml", "is not YAML"),
+        ("- a", "o.yaml", "is not a compose file: it contains a list"),
+        ("", "o.yaml", "is not a compose file: it contains nothing"),
+        ("a: [", "o.yaml", "is not valid YAML"),
         ("services: []", "o.yaml: services", "must be a map, not a list"),
         ("services: {web: []}", "o.yaml: services.web", "must be a map, not a list"),
         ("services: {web: {image: [a]}}", "o.yaml: services.web.image", "must be text"),
-        ("services: {web: !rest {}}", "o.yaml", "has a tag"),
-        ("services: !reset {}", "services", "at least one is required"),
+        ("services: {web: !rest {}}", "o.yaml", "has an unsupported tag"),
+        ("services: !reset {}", "services", "at least one service is required"),
         ("services: {web: {volumes: {a: b}}}", "o.yaml: services.web.volumes", "must be a list"),
     ],
 )
@@ -588,14 +600,14 @@ def test_active_profiles_select_the_services_of_the_job(
 def test_messages_about_an_inactive_service_list_its_profiles() -> None:
     found = read_errors({MAIN: PROFILES}, profiles=("z",))
     assert found["services.c.depends_on.b"] == (
-        "is left out: none of its profiles (x, y) is active (--profile x (or COMPOSE_PROFILES) makes it "
-        "active; required: false does without it)"
+        "is disabled: none of its profiles (x, y) is active (enable it with --profile x or "
+        "COMPOSE_PROFILES, or set required: false)"
     )
     notes = read({MAIN: PROFILES}, profiles=("w",)).notes
-    assert "services.b: is left out: none of its profiles (x, y) is active" in notes
+    assert "services.b: is skipped: none of its profiles (x, y) is active" in notes
     assert 'profiles: no service has the profile "w"; there are x, y, z' in notes
     assert (
-        'profiles: no service has the profile "w"; there are none'
+        'profiles: no service has the profile "w"; the project defines no profiles'
         in read({MAIN: text({"a": {"image": "a"}})}, profiles=("w",)).notes
     )
 

@@ -27,7 +27,9 @@ def test_fixed_address_that_another_service_names_gets_a_warning() -> None:
         "app": {"image": "i", "environment": {"UPSTREAM": "172.29.7.2:80"}},
         "db": {"image": "i", "networks": {"default": {"ipv4_address": "172.29.7.2"}}},
     }
-    assert any("app names 172.29.7.2" in note for note in composed({"services": services}).notes)
+    assert any(
+        "app refers to 172.29.7.2" in note for note in composed({"services": services}).notes
+    )
 
 
 @pytest.mark.parametrize(

@@ -117,8 +117,8 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     assert found["web"].ports == {"80": PortSpec(80, 8080)}
     assert (found["web"].docker.network_mode, found["web"].aliases) == ("lan", ())
     assert notes == (
-        "services.web.network_mode: services do not find each other by name on a network of "
-        "the engine; use networks if they must",
+        "services.web.network_mode: services cannot resolve each other by name on a Docker Engine "
+        "network; use networks if they need to",
     )
 
 
@@ -137,7 +137,7 @@ def test_container_names_and_hostnames_become_aliases_and_link_names_stay_privat
     assert found["web"].links == ("my-db:store",)
     assert found["web"].aliases == ()
     assert found["web"].depends_on == ("my-db",)
-    assert notes == ("services.my_db: is called my-db in Cube",)
+    assert notes == ("services.my_db: is named my-db in Cube",)
 
 
 def test_aliases_that_conflict_or_are_malformed_are_dropped_with_a_warning() -> None:
@@ -152,8 +152,8 @@ def test_aliases_that_conflict_or_are_malformed_are_dropped_with_a_warning() -> 
         "services.a.networks.default.aliases", "services.a.networks.default.aliases",
         "services.b.networks.default.aliases",
     ]  # fmt: skip
-    assert "b leads to b already" in notes[0]
-    assert '"auth..com" is not a name' in notes[1]
+    assert "b already resolves to b" in notes[0]
+    assert '"auth..com" is not a valid host name' in notes[1]
 
 
 def test_aliases_and_networks_in_the_cube_extension_override_the_standard_compose_keys() -> None:
@@ -199,7 +199,7 @@ def test_external_network_always_produces_a_warning() -> None:
     top = {"default": {"external": True, "name": "shared-net"}}
     _, notes = groups({"web": {}, "db": {}}, networks=top)
     (note,) = notes
-    assert note.startswith('networks.default: only Cube\'s jobs are on "shared-net"')
+    assert note.startswith('networks.default: only Cube services can join the network "shared-net"')
     assert note.endswith("network_mode")
 
 

@@ -86,7 +86,7 @@ def test_users_in_a_file_that_is_sent_to_the_api_close_the_route() -> None:
     ("web", "why"),
     [
         (using(f"basicauth.users={in_label(BOB, MD5)}"), "user 2 has no bcrypt hash, which `htpasswd -nB"),
-        (using(f"basicauth.users={ANN}"), "write each $ as $$"),
+        (using(f"basicauth.users={ANN}"), "escape each $ as $$"),
         (using("basicauth.users=${UNSET}"), "0 users"),
         (using("basicauth.realm=Staff"), "0 users"),
         (using(USERS, "basicauth.usersfile=/users"), "both users and a usersfile"),

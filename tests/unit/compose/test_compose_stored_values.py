@@ -83,7 +83,7 @@ def test_included_project_resolves_file_paths_from_its_own_directory() -> None:
         ("secrets", {"file": "nope"}, "file", 'there is no file "nope"'),
         ("secrets", {"file": "empty"}, "file", '"empty" is empty'),
         ("configs", {"file": "long"}, "file", "larger than 512 KiB"),
-        ("secrets", {"driver": "vault"}, "driver", "Cube keeps secrets"),
+        ("secrets", {"driver": "vault"}, "driver", "Cube stores secrets"),
     ],
 )
 def test_secret_or_config_without_valid_source_is_rejected(
@@ -97,12 +97,12 @@ def test_two_configs_with_the_same_name_are_rejected() -> None:
     two = {"a": {"file": "a.txt", "name": "x"}, "b": {"file": "b.txt", "name": "x"}}
     targets = [{"source": "a", "target": "/a"}, {"source": "b", "target": "/b"}]
     result = errors(shop({"configs": two}, configs=targets), around({}, FILES))
-    assert 'would be config x, as "a.txt" is' in result["configs.b.file"]
+    assert 'config x, which is already used for "a.txt"' in result["configs.b.file"]
 
 
 @pytest.mark.parametrize("source", [{"content": "x"}, {"file": "x"}, {"environment": "X"}])
 def test_api_rejects_compose_file_with_non_external_config(source: dict[str, str]) -> None:
     file = {"name": "shop", **shop({"configs": {"c": source}})}
     result = errors(file, API)[f"configs.c.{next(iter(source))}"]
-    assert "the API does not store a config with a job" in result
+    assert "the API cannot store a config as part of a job" in result
     assert "external: true" in result

@@ -97,7 +97,7 @@ def test_every_key_of_a_group_becomes_a_key_that_the_compose_reader_honours(key:
         ({"x-cube": {"time_limit": "1h"}}, "x-cube.one_shot: true"),
         ({"restart": "always", "x-cube": {"one_shot": True}}, 'restart: "always"'),
         ({"network_mode": "host", "x-cube": {"internal": True}}, " network_mode"),
-        ({"x-cube": {"checks": {"type": "tcp"}}}, "write a list"),
+        ({"x-cube": {"checks": {"type": "tcp"}}}, "use a list"),
     ],
 )
 def test_validation_error_uses_compose_keys(tree: dict[str, Any], expected: str) -> None:

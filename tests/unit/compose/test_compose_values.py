@@ -42,17 +42,17 @@ def test_interpolation_expands_variables_and_defaults(text: str, value: str) -> 
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("${}", "has a ${ that begins no variable (write $$ for a dollar sign)"),
-        ("${1A}", "has a ${ that begins no variable"),
-        ("${A", "has a ${ without its }"),
-        ("${B:-${A}", "has a ${ without its }"),
-        ("${A!x}", "is not a variable (accepted: ${VAR} ${VAR:-default}"),
-        ("${A:x}", "is not a variable"),
-        ("${A/x/y}", "is not a variable"),
-        ("${B:?}", "B is not set: a value is required (set B, or write it into .env)"),
+        ("${}", "has no variable name after ${ (use $$ for a literal dollar sign)"),
+        ("${1A}", "has no variable name after ${"),
+        ("${A", "is missing a closing }"),
+        ("${B:-${A}", "is missing a closing }"),
+        ("${A!x}", "is not a valid variable reference (accepted: ${VAR} ${VAR:-default}"),
+        ("${A:x}", "is not a valid variable reference"),
+        ("${A/x/y}", "is not a valid variable reference"),
+        ("${B:?}", "B is not set: a value is required (set B, or add it to .env)"),
         ("${EMPTY:?why $A}", "EMPTY is not set: why a"),
         ("${B?x}", "B is not set: x"),
-        ("${B:-" * 9 + "}" * 9, "defaults nested more than 8 deep"),
+        ("${B:-" * 9 + "}" * 9, "defaults nested more than 8 levels deep"),
         ("$A" + "x" * VALUE_CHARS_MAX, "characters long"),
     ],
 )  # fmt: skip
@@ -65,7 +65,7 @@ def test_malformed_or_missing_required_variable_is_reported(text: str, problem: 
 def test_total_size_of_interpolated_values_is_limited() -> None:
     tree = {"services": {"web": {"image": "x", "labels": ["$LONG" * 1000] * 5}}}
     surroundings = around(VARIABLES)
-    assert "too long once variables are replaced" in " ".join(errors(tree, surroundings).values())
+    assert "too long after variable substitution" in " ".join(errors(tree, surroundings).values())
 
 
 class CountingVariables(Mapping[str, str]):
@@ -89,15 +89,15 @@ class CountingVariables(Mapping[str, str]):
 def test_interpolation_stops_early_when_one_value_exceeds_the_size_limit(text: str) -> None:
     found, variables = Errors(), CountingVariables("x" * (CHARS_MAX // 4))
     assert Interpolation(found, variables).text("v", text) == text
-    assert [item.problem for item in found.found] == ["is too long once its variables are replaced"]
+    assert [item.problem for item in found.found] == ["is too long after variable substitution"]
     assert variables.asked <= 20
 
 
 def test_unset_variable_is_reported_once_however_often_it_is_used() -> None:
     tree = {"services": {"web": {"image": "x$NOPE", "user": "u$NOPE", "mem_limit": "64m"}}}
     assert composed(tree).notes == (
-        "services.web.image and 1 more: NOPE is not set, and is taken as empty; set it in "
-        ".env, or write $$ for a literal $",
+        "services.web.image and 1 more: NOPE is not set, and defaults to an empty string; set it "
+        "in .env, or use $$ for a literal $",
     )
 
 
@@ -137,7 +137,7 @@ services:
         "services.web.volumes[1]",
     }
     assert "TAG is not set: the API has no environment" in found["services.web.image"]
-    assert "let `cube run` read the file" in found["services.web.env_file[0]"]
+    assert "deploy with `cube run FILE`" in found["services.web.env_file[0]"]
     assert errors("services: {web: {image: x}}", API)["name"].startswith("is required by the API")
 
 
@@ -160,16 +160,16 @@ def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> N
     ("text", "problem"),
     [
         ("A", None),
-        ("A B=c", 'a.env:1: "A B=c" is not NAME=VALUE'),
-        ("\n=x", 'a.env:2: "=x" is not NAME=VALUE'),
-        ("A/B=x", "is not NAME=VALUE"),
-        ("A='x", "a.env:1: has a ' without its end"),
-        ('A="x\ny', 'a.env:1: has a " without its end'),
-        ('A="x\n"y/z', 'a.env:2: "y/z" is not NAME=VALUE'),
+        ("A B=c", 'a.env:1: "A B=c" is not in the form NAME=VALUE'),
+        ("\n=x", 'a.env:2: "=x" is not in the form NAME=VALUE'),
+        ("A/B=x", "is not in the form NAME=VALUE"),
+        ("A='x", "a.env:1: is missing a closing '"),
+        ('A="x\ny', 'a.env:1: is missing a closing "'),
+        ('A="x\n"y/z', 'a.env:2: "y/z" is not in the form NAME=VALUE'),
         ("A=${", "a.env:1: "),
-        ("A=${ 1}", "begins no variable"),
+        ("A=${ 1}", "has no variable name"),
         ("A=x\n" * 140_000, "bytes long"),
-        ("\xa7=x", "is not NAME=VALUE"),
+        ("\xa7=x", "is not in the form NAME=VALUE"),
     ],
 )  # fmt: skip
 def test_malformed_env_file_line_is_reported(text: str, problem: str | None) -> None:
@@ -274,11 +274,11 @@ def test_extends_key_that_is_cyclic_or_unresolvable_is_reported() -> None:
         },
         around(files={"other.yaml": None}),
     )
-    assert "is a cycle: c → c" in found["services.c.extends"]
-    assert "is a cycle: a → b → a" in " ".join(found.values())
+    assert "circular reference: c → c" in found["services.c.extends"]
+    assert "circular reference: a → b → a" in " ".join(found.values())
     assert found["services.d.extends"] == 'there is no service "bb" (did you mean `bbb`?)'
     assert 'there is no file "other.yaml"' in found["services.e.extends.file"]
-    assert "must name a service" in found["services.f.extends"]
+    assert "must specify a service" in found["services.f.extends"]
     assert found["services.g.extends.fill"] == "unknown key (accepted: service, file)"
 
 
@@ -293,9 +293,7 @@ def test_file_with_many_services_extending_a_large_service_is_rejected_early() -
         **{f"s{n}": {"image": "x", "extends": "mid", **dict.fromkeys(long)} for n in range(60)},
     }
     found = errors({"services": services})
-    assert list(found.values()) == [
-        "the file is too large once what services extend is written out ()"
-    ]
+    assert list(found.values()) == ["the file is too large after resolving extends ()"]
 
 
 class CountingString(str):
@@ -338,5 +336,6 @@ def test_overly_long_chain_of_extended_services_is_rejected() -> None:
     services = {f"s{n}": {"image": "x", "extends": f"s{n + 1}"} for n in range(40)}
     services["s40"] = {"image": "x"}
     assert any(
-        "is a chain of more than" in text for text in errors({"services": services}).values()
+        "chain of extended services is longer than" in text
+        for text in errors({"services": services}).values()
     )

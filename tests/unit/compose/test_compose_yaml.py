@@ -130,27 +130,27 @@ def test_yaml_anchor_can_be_redefined() -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("a: !rest null", 'has a tag, "!rest", that is not read (at line 1, column 4)'),
-        ("!reset {a: b}", 'has a tag, "!reset", that is not read (at line 1, column 1)'),
-        ("!override a", 'has a tag, "!override", that is not read (at line 1, column 1)'),
-        ("!reset a: b", "has !reset on a key: it belongs before the value (at line 1, column 1)"),
-        ("a: !!python/object/apply:os.system ['true']", "has a tag"),
-        ("a: !!binary aGk=", "has a tag"),
-        ("a: !!timestamp 2024-01-01", "has a tag"),
-        ("a: !!set {x}", "has a tag"),
-        ("a: *b", 'names an anchor, "*b", that is not set before (at line 1, column 4)'),
-        ("a: &a [*a]", "that is not set before"),
-        ("a: &a {b: *a}", "that is not set before"),
+        ("a: !rest null", 'has an unsupported tag "!rest" (at line 1, column 4)'),
+        ("!reset {a: b}", 'has an unsupported tag "!reset" (at line 1, column 1)'),
+        ("!override a", 'has an unsupported tag "!override" (at line 1, column 1)'),
+        ("!reset a: b", "has !reset on a key; put the tag before the value (at line 1, column 1)"),
+        ("a: !!python/object/apply:os.system ['true']", "has an unsupported tag"),
+        ("a: !!binary aGk=", "has an unsupported tag"),
+        ("a: !!timestamp 2024-01-01", "has an unsupported tag"),
+        ("a: !!set {x}", "has an unsupported tag"),
+        ("a: *b", 'refers to an undefined anchor "*b" (at line 1, column 4)'),
+        ("a: &a [*a]", "undefined anchor"),
+        ("a: &a {b: *a}", "undefined anchor"),
         ("? [a]\n: b", "has a list or a map as a key"),
         ("? {a: b}\n: c", "has a list or a map as a key"),
-        ("a: &x [k]\n*x : b", "has an alias as a key"),
+        ("a: &x [k]\n*x : b", "uses an alias as a key"),
         ("~: a", "has an empty key"),
         ("---\na: b\n" * 17, "has more than 16 documents"),
-        ("a: [b", "is not YAML"),
-        ("a: b: c", "is not YAML"),
-        ("\tb", "is not YAML"),
-        ("a: \x01", "is not YAML"),
-        ("%YAML 3.0\n---\na: b", "is not YAML"),
+        ("a: [b", "is not valid YAML"),
+        ("a: b: c", "is not valid YAML"),
+        ("\tb", "is not valid YAML"),
+        ("a: \x01", "is not valid YAML"),
+        ("%YAML 3.0\n---\na: b", "is not valid YAML"),
         (b"a: \xff", "is not UTF-8"),
         (b"a" * (TEXT_BYTES_MAX + 1), "bytes long"),
     ],
@@ -175,8 +175,8 @@ def test_all_duplicate_keys_are_reported_with_their_paths() -> None:
 
 
 def test_merge_key_rejects_values_that_are_not_mappings() -> None:
-    assert problems("a: {<<: text}")[0][1].startswith("merges maps, and this is not a map")
-    assert problems("a: {<<: [1, {b: c}]}")[0][1].startswith("merges maps, and this is not a map")
+    assert problems("a: {<<: text}")[0][1].startswith("only maps can be merged")
+    assert problems("a: {<<: [1, {b: c}]}")[0][1].startswith("only maps can be merged")
 
 
 LAUGHS = "a: &a [x,x,x,x,x,x,x,x,x]\n" + "".join(
@@ -187,10 +187,10 @@ LAUGHS = "a: &a [x,x,x,x,x,x,x,x,x]\n" + "".join(
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        (LAUGHS, "too large once its aliases are written out"),
-        ("a: &a " + "x" * 200_000 + "\nb: [" + "*a," * 21 + "]", "too large once"),
-        ("a: &a {x: y}\nb: {<<: [" + "*a," * NODES_MAX + "]}", "too large once"),
-        ("a: [" + "1," * NODES_MAX + "]", "too large once"),
+        (LAUGHS, "too large after expanding its aliases"),
+        ("a: &a " + "x" * 200_000 + "\nb: [" + "*a," * 21 + "]", "too large after"),
+        ("a: &a {x: y}\nb: {<<: [" + "*a," * NODES_MAX + "]}", "too large after"),
+        ("a: [" + "1," * NODES_MAX + "]", "too large after"),
         ("[" * 100_000, "nest"),
         ("- " * 100_000, "levels deep"),
         ("{a: " * 100_000, "levels deep"),

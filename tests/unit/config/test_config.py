@@ -141,28 +141,28 @@ def test_every_agent_flag_sets_its_config_value() -> None:
         ({"insecure": True}, "insecure", "--insecure"),
         ({"node": 3}, "node", "must be a table"),
         ({"node": {"nme": "x"}}, "node.nme", "did you mean `name`?"),
-        ({"node": {"name": "a b"}}, "node.name", "not a name"),
-        ({"node": {"labels": {"a b": "c"}}}, 'node.labels."a b"', "not a name for a label"),
+        ({"node": {"name": "a b"}}, "node.name", "not a valid node name"),
+        ({"node": {"labels": {"a b": "c"}}}, 'node.labels."a b"', "not a valid label name"),
         ({"node": {"labels": {"a": [1]}}}, "node.labels.a", "must be text"),
         ({"node": {"cpu": 2, "reserved": {"cpu": 2}}}, "node.reserved.cpu", "leaves no cpu"),
         ({"node": {"reserved": {"cpus": 2}}}, "node.reserved.cpus", "did you mean `cpu`?"),
         ({"bind": {"http": 0}}, "bind.http", "between 1 and 65535, not 0"),
         ({"bind": {"http": 70000}}, "bind.http", "between 1 and 65535"),
         ({"bind": {"http": "80"}}, "bind.http", "whole number, not text"),
-        ({"bind": {"raft": 7700}}, "bind.raft", "is the port of http too"),
-        ({"bind": {"address": "a:1"}}, "bind.address", "without port"),
-        ({"bind": {"advertise": "::"}}, "bind.advertise", "others can reach"),
-        ({"bind": {"port_range": "30000-20000"}}, "bind.port_range", "not a range of ports"),
+        ({"bind": {"raft": 7700}}, "bind.raft", "is already used as the http port"),
+        ({"bind": {"address": "a:1"}}, "bind.address", "without a port"),
+        ({"bind": {"advertise": "::"}}, "bind.advertise", "other hosts can reach"),
+        ({"bind": {"port_range": "30000-20000"}}, "bind.port_range", "not a valid port range"),
         ({"bind": {"port_range": "80-90"}}, "bind.port_range", "1024-65535"),
-        ({"cluster": {"name": ""}}, "cluster.name", "not a name"),
-        ({"cluster": {"join": "10.0.0.1"}}, "cluster.join", "list of texts"),
+        ({"cluster": {"name": ""}}, "cluster.name", "not a valid cluster name"),
+        ({"cluster": {"join": "10.0.0.1"}}, "cluster.join", "list of strings"),
         ({"cluster": {"join": ["http://x:1"]}}, "cluster.join", "HOST or HOST:PORT"),
         ({"cluster": {"join": ["7700"]}}, "cluster.join", "HOST or HOST:PORT"),
         ({"cluster": {"join": ["h:0"]}}, "cluster.join", "HOST or HOST:PORT"),
         (
             {"cluster": {"bootstrap_expect": 3, "join": ["a", "b"], "secret_file": "s"}},
             "cluster.bootstrap_expect",
-            "join names 2",
+            "join currently lists 2",
         ),
         (
             {"cluster": {"bootstrap_expect": 1, "join": ["a"]}},
@@ -173,7 +173,7 @@ def test_every_agent_flag_sets_its_config_value() -> None:
         ({"cluster": {"restart_grace": "1h"}}, "cluster.restart_grace", "at most 10m"),
         ({"raft": {"voters": 4}}, "raft.voters", "must be odd"),
         ({"raft": {"heartbeat": "200ms"}}, "raft.election_min", "three times heartbeat"),
-        ({"raft": {"election_max": "600ms"}}, "raft.election_max", "more than election_min"),
+        ({"raft": {"election_max": "600ms"}}, "raft.election_max", "greater than election_min"),
         ({"raft": {"election_max": "1h"}}, "raft.election_max", "at most 3s"),
         ({"gossip": {"probe_ms": 1}}, "gossip.probe_ms", "did you mean `probe`?"),
         ({"gossip": {"probe_timeout": "900ms"}}, "gossip.probe_timeout", "two thirds of probe"),
@@ -182,15 +182,15 @@ def test_every_agent_flag_sets_its_config_value() -> None:
         ({"drivers": {"docker": {"enabled": "maybe"}}}, "drivers.docker.enabled", "auto, on, off"),
         ({"drivers": {"docker": {"allow": ["root"]}}}, "drivers.docker.allow", "privileged"),
         ({"drivers": {"process": {"allow": ["bind"]}}}, "drivers.process.allow", "root"),
-        ({"drivers": {"process": {"allow": "root"}}}, "drivers.process.allow", "list of texts"),
+        ({"drivers": {"process": {"allow": "root"}}}, "drivers.process.allow", "list of strings"),
         ({"drivers": {"process": {"user": "a b"}}}, "drivers.process.user", "user:group"),
-        ({"drivers": {"process": {"users": "alice"}}}, "drivers.process.users", "list of texts"),
+        ({"drivers": {"process": {"users": "alice"}}}, "drivers.process.users", "list of strings"),
         ({"drivers": {"process": {"users": ["a,b"]}}}, "drivers.process.users", "user:group"),
         ({"drivers": {"process": {"users": [""]}}}, "drivers.process.users", "user:group"),
         ({"drivers": {"process": {"users": ["root"]}}}, "drivers.process.users", "allow = "),
         ({"drivers": {"process": {"users": ["a:0"]}}}, "drivers.process.users", "allow = "),
         ({"drivers": {"process": {"user": "root"}}}, "drivers.process.user", "allow = "),
-        ({"drivers": {"process": {"user": "a:0"}}}, "drivers.process.user", "ask for it"),
+        ({"drivers": {"process": {"user": "a:0"}}}, "drivers.process.user", "cannot be root"),
         ({"drivers": {"process": {"accounts": "1e5"}}}, "drivers.process.accounts", "range"),
         ({"drivers": {"process": {"accounts": "0-99"}}}, "drivers.process.accounts", "within 1000"),
         ({"drivers": {"process": {"accounts": "9-8"}}}, "drivers.process.accounts", "within 1000"),
@@ -255,7 +255,9 @@ def test_backup_directory_inside_data_directory_is_rejected(tmp_path: Path) -> N
     file = tmp_path / "cube.toml"
     file.write_text('[backup]\ndirectory = "/var/lib/cube/backups"\n')
     assert load(file, {}, {"data_dir": "/var/lib/other"}).backup.keep == 7
-    with pytest.raises(BadConfig, match="is in the data directory, and would be lost with it"):
+    with pytest.raises(
+        BadConfig, match="is inside the data directory, so the backups would be lost with it"
+    ):
         load(file, {}, {"data_dir": "/var/lib/cube"})
 
 
@@ -268,7 +270,7 @@ def test_config_errors_name_the_offending_flag_or_environment_variable_or_key() 
         "--advertise", "bind.raft",
     }  # fmt: skip
     assert "did you mean `CUBE_RAFT_VOTERS`?" in found["CUBE_RAFT_VOTER"]
-    assert "--insecure is for loopback only, not 10.0.0.1" in found["--advertise"]
+    assert "--insecure requires a loopback address, not 10.0.0.1" in found["--advertise"]
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "localhost"])

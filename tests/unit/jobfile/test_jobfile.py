@@ -280,7 +280,7 @@ def test_port_of_a_container_on_the_host_network_needs_no_target() -> None:
         (b'{"name": "a", "name": "b"}', "name", "more than once"),
         (b'{"priority": NaN}', "priority", "whole number, not nan"),
         (b'{"priority": 1e999}', "priority", "whole number, not inf"),
-        (b'{"priority": -' + b"9" * 9999 + b"}", "priority", "that large"),
+        (b'{"priority": -' + b"9" * 9999 + b"}", "priority", "very large number"),
         (b'{"name": "\\ud800"}', "name", "control character"),
     ],
 )

@@ -139,5 +139,5 @@ async def test_route_that_the_job_may_not_have_is_left_out_with_a_warning() -> N
 
         assert "cube app grant shop site=a.org" in await submit("shop")
         api.world.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
-        assert "after all" not in await submit("shop-new")
-        assert "job shop-new has that site" in await submit("shop-late")
+        assert "will not be routed" not in await submit("shop-new")
+        assert "job shop-new already uses that site" in await submit("shop-late")

@@ -128,7 +128,7 @@ async def test_project_path_below_another_is_not_nested_in_an_applications_job(
     done = await as_shop(api, f"run --detach --project shop {file}")
     assert done.code == 0, done.err
     assert targets("shop") == ["/d"]
-    assert 'let all services mount "d"' in done.err
+    assert 'mount "d" in all services' in done.err
     operator = ApiToken("0000000b", b"o" * 32)
     api.world.do(c.CreateToken(operator.id, secret_hash(operator.secret), TokenRole.OPERATOR))
     for name, expected in (("shop", ["/d"]), ("free", ["/d", "/d/in"])):

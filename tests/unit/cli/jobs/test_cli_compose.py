@@ -95,7 +95,9 @@ def test_invalid_or_missing_env_files_are_reported(tmp_path: Path) -> None:
     done = cube_alone("job", "validate", str(file), cwd=tmp_path, TAG="1")
     assert 'services.web.env_file[0]: there is no file "web.env" in ' in done.err
     (tmp_path / "web.env").write_text("A=b\n" * 200_000)
-    assert "at most 524288 are read" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
+    assert (
+        "at most 524288 are accepted" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
+    )
     (tmp_path / "web.env").unlink()
     (tmp_path / "web.env").mkdir()
     assert "cannot read " in cube_alone("job", "validate", str(file), cwd=tmp_path).err
@@ -158,7 +160,7 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
     bad = cube_alone("run", *named, cwd=tmp_path).err
     assert bad.startswith(
         "error: invalid compose project (compose.yaml, compose.override.yaml)\n"
-        "  why: compose.override.yaml: services.web.use_api_socket: tasks get no access to the engine"
+        "  why: compose.override.yaml: services.web.use_api_socket: containers are not given access"
     )
     (tmp_path / "third.yaml").write_text("services: {}\n")
     bad = cube_alone("run", *named, "-f", "third.yaml", cwd=tmp_path).err
@@ -174,7 +176,7 @@ def test_include_extends_and_profiles_keys_in_a_compose_file_are_resolved(tmp_pa
     groups = parse_toml(done.out.encode()).groups
     assert (groups["db"].image, groups["web"].image) == ("db:1.27-1", "nginx:1.27")
     assert groups["web"].env == {"FROM": "sub"}
-    assert "services.debug: is left out: none of its profiles (debug) is active" in done.err
+    assert "services.debug: is skipped: none of its profiles (debug) is active" in done.err
     for given in (("--profile", "debug"), ("--profile", "x", "--profile", "debug")):
         done = cube_alone("job", "convert", *given, "more.yaml", cwd=tmp_path)
         assert "debug" in parse_toml(done.out.encode()).groups
@@ -182,7 +184,7 @@ def test_include_extends_and_profiles_keys_in_a_compose_file_are_resolved(tmp_pa
     assert "debug" in parse_toml(done.out.encode()).groups
     (tmp_path / "sub" / "compose.yaml").write_text("include: [../more.yaml]\n")
     done = cube_alone("run", "more.yaml", cwd=tmp_path)
-    cycle = "is a cycle: more.yaml → sub/compose.yaml → more.yaml"
+    cycle = "circular include: more.yaml → sub/compose.yaml → more.yaml"
     assert (done.code, f"sub/compose.yaml: include[0]: {cycle}" in done.err) == (2, True)
 
 

@@ -83,4 +83,4 @@ async def test_converted_route_to_the_site_of_another_job_is_left_out() -> None:
     async with served() as api:
         assert (await run(api, f"image: web, {SITE}", "blog")).code == OK
         done = await run(api, f"image: web, {SITE}")
-        assert (done.code, "job blog has that site" in done.err) == (OK, True), done.err
+        assert (done.code, "job blog already uses that site" in done.err) == (OK, True), done.err
