@@ -93,7 +93,7 @@ def diverged_warnings(copies: Sequence[SetAsideView]) -> list[str]:
 
 
 def _worth(standby: StandbyView) -> str:
-    return "in sync" if standby.in_sync else f"good until {utc_time(standby.good_until)}"
+    return "in sync" if standby.in_sync else f"current as of {utc_time(standby.good_until)}"
 
 
 def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:

@@ -235,8 +235,8 @@ def _group(
             fix=cause.fix if cause else "",
         )
     if job.spec.type is JobType.BATCH:
-        notes.append("its work starts again from the beginning")
-    notes += [f"it sees another host's {path}" for path in host_paths(group)[:1]]
+        notes.append("its work restarts from the beginning")
+    notes += [f"it will use {path} on a different host" for path in host_paths(group)[:1]]
     return GroupForecastView(
         group=name,
         outcome=COMES_BACK,

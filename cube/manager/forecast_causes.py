@@ -45,7 +45,7 @@ _FIXES: dict[str, str] = {
     Obstacle.PLATFORM: "add a node of the image's architecture, or build the image for {node} too",
     Obstacle.MAX_PER_NODE: "add a node, or raise {max_per_node}",
     Obstacle.DRIVER: "enable or repair the driver on {node} (cube node show {node})",
-    Obstacle.NOT_ALLOWED: "allow on {node} what the group needs (cube node show {node})",
+    Obstacle.NOT_ALLOWED: "allow the group's privileges on {node} (cube node show {node})",
     Obstacle.NOT_READY: "bring {node} back, or add a node",
 }
 
@@ -78,7 +78,7 @@ def _set_options(job: Job, volume: str, **options: str) -> str:
 
 
 def already_down(job: Job, name: str) -> GroupForecastView:
-    view = Cause("it is down already", f"cube why {job.name}").view(name)
+    view = Cause("it is already down", f"cube why {job.name}").view(name)
     return msgspec.structs.replace(view, is_down_already=True)
 
 
@@ -107,12 +107,12 @@ def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool
     group = job.spec.groups[name]
     leased = [one for one in (group, job.spec.groups.get(group.partner)) if one and one.is_leased]
     if job.cron is not None:
-        reason = "no run starts without a quorum"
+        reason = "no run can start without a quorum"
     elif is_interrupted:
-        reason = "nothing is replaced without a quorum"
+        reason = "tasks cannot be replaced without a quorum"
     elif leased:
         lease = format_duration(min(one.lost_after_ms for one in leased))
-        reason = f"its lease stops it after {lease} without a quorum"
+        reason = f"its lease expires after {lease} without a quorum"
     elif _waits_for_lost_standby(after, job, name):
         reason = "its commits wait for the lost standby until there is a quorum"
     else:
@@ -131,7 +131,7 @@ def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
     """Return why a group has no serving task at the end of the simulation."""
     group = job.spec.groups[name]
     if after.is_braked:
-        reason = "nothing is replaced while more than half of the nodes are not responding"
+        reason = "tasks are not replaced while more than half of the nodes are not responding"
         return Cause(reason, "bring the other nodes back, or remove them with cube node rm")
     if lacked := after.lacking.get((job.id, name)):
         return of_lack(job, name, lacked)
@@ -153,7 +153,9 @@ def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
     best = min((node for node in nodes if node.reasons), key=lambda node: len(node.reasons))
     is_evicted = any(task.preempted_by for task in after.state.tasks_of_job(job.id))
     reason = (
-        "a job with a higher priority takes its place" if is_evicted else "it fits nowhere else"
+        "a job with a higher priority takes its place"
+        if is_evicted
+        else "it does not fit on any other node"
     )
     fix = _fix_for(after, job, name, best.reasons[0].code, best.node)
     return Cause(f"{reason}: {tally(nodes)}", fix)
@@ -265,7 +267,7 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             reason = f"the standby of {subject} is more than max_loss behind"
             return Cause(reason, "see cube volume ls, or raise max_loss")
         case Blocker.UNACKNOWLEDGED:
-            reason = f"an earlier failover of {subject} is not acknowledged"
+            reason = f"an earlier failover of {subject} has not been acknowledged"
             return Cause(reason, f"cube volume ack {reference}")
         case Blocker.NO_LEASE:
             reason = f"a task that uses {subject} was started without a lease"
@@ -297,7 +299,7 @@ def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: Vo
         return Cause(f"{lead}: there is no other host", "add a node on another host")
     best = min(sorted(obstacles), key=lambda node: len(obstacles[node]))
     if not obstacles[best]:
-        return Cause(f"{lead} yet", "see cube volume ls, if this lasts")
+        return Cause(f"{lead} yet", "if this persists, see cube volume ls")
     return _of_obstacle(after, job, name, lead, obstacles[best][0].code, best)
 
 

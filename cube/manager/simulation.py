@@ -117,7 +117,9 @@ class Simulation:
             moved = self._plan()
             self._tasks_examined += sum(len(self.state.ids_of_job(job_id)) for job_id in job_ids)
             if self._tasks_examined > TASKS_EXAMINED_MAX:
-                self.cut = self.cut or "stopped: it takes too long to foresee the rest"
+                self.cut = (
+                    self.cut or "the plan is incomplete: simulating the rest would take too long"
+                )
             if self.cut:
                 return
             if self._simulate_reports() or moved or self._move_volumes():
@@ -130,10 +132,10 @@ class Simulation:
                     continue
                 return
             if wake_at_ms > self._ends_at_ms:
-                self.cut = "the plan covers seven days"
+                self.cut = "the plan covers only the next seven days"
                 return
             self.now_ms = wake_at_ms
-        self.cut = f"not at rest after {steps} steps; what comes later is not foreseen"
+        self.cut = f"the plan is incomplete: the cluster has not settled after {steps} steps"
 
     def _plan(self) -> bool:
         """Apply the scheduler's next plan. Return False if there is nothing to do now."""
@@ -153,7 +155,7 @@ class Simulation:
             return False
         self._placed += outcome.placed
         if self._placed > TASKS_MAX:
-            self.cut = f"more than {TASKS_MAX} tasks are placed; the others are not foreseen"
+            self.cut = f"the plan is incomplete: it places more than {TASKS_MAX} tasks"
         return True
 
     def _silent_ms(self) -> Mapping[NodeId, int] | None:
@@ -183,7 +185,7 @@ class Simulation:
         deployment = None if job is None else job.deployment
         if deployment is None or not verdict.roll_back:
             return verdict.message
-        return f"{verdict.message}; back to version {deployment.from_version}"
+        return f"{verdict.message}; rolling back to version {deployment.from_version}"
 
     def _promote(self, job_ids: list[JobId]) -> bool:
         """Promote canaries that are waiting for manual promotion. Return True if there were any."""

@@ -90,7 +90,7 @@ class DnsFailure(msgspec.Struct, frozen=True):
             case DnsError.NO_PROVIDER:
                 return "no DNS provider is set"
             case DnsError.UNKNOWN_PROVIDER:
-                return f"there is no such DNS provider{status}"
+                return f"unknown DNS provider{status}"
             case DnsError.NO_LIBRARY:
                 return f"the DNS provider needs a library that is not installed{status}"
             case DnsError.NO_SECRET:
@@ -113,7 +113,7 @@ class DnsFailure(msgspec.Struct, frozen=True):
             case DnsError.REJECTED:
                 return f"the DNS provider rejected the request{status}"
             case DnsError.NOT_APPLIED:
-                return "the DNS provider accepted the change, but did not make it"
+                return "the DNS provider accepted the change, but did not apply it"
             case DnsError.CRASHED:
                 return "the process that calls the DNS provider failed"
             case _:
@@ -128,7 +128,7 @@ def parse_options(value: bytes) -> dict[str, str]:
     try:
         lines = [line.strip() for line in value.decode("utf-8-sig").split("\n")]
     except UnicodeDecodeError:
-        raise ValueError("must be text in UTF-8") from None
+        raise ValueError("must be UTF-8 text") from None
     options = {}
     for number, line in enumerate(lines, 1):
         if not line or line.startswith("#"):

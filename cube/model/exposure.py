@@ -190,7 +190,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
         before, after = openings(former, level), openings(group, level)
         if is_on_host(group) and not (former and is_on_host(former)):
             opened.append(
-                f"groups.{name}: makes public every port that the tasks listen on, because they "
+                f"groups.{name}: exposes every port that the tasks listen on, because they "
                 "use the host's network"
             )
         opened += [
@@ -257,4 +257,4 @@ def _describe(opening: Opening, group: GroupSpec) -> str:
         return f"makes {what} public at https://{opening.site}{login}{allow}"
     where = "every node" if opening.way is Way.PUBLISH else port.address or "each task's node"
     at = numbers(opening.number) if opening.number else "a free port"
-    return f"makes {what} public at {at} of {where}"
+    return f"makes {what} public at {at} on {where}"

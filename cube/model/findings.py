@@ -166,14 +166,14 @@ def describe(finding: Finding) -> Description:
             summary = f"no quorum, as seen from {subject}"
             return Description(summary, detail, "cube status", "cluster")
         case FindingCode.NODE_DOWN:
-            why = detail or "its tasks are placed on other nodes, except those with a volume on it"
+            why = detail or "its tasks are rescheduled on other nodes, unless they use its volumes"
             jobs = f"this takes down {finding.name}; " if finding.name else ""
             return Description(f"{subject} is down", jobs + why, *node)
         case FindingCode.ENGINE_DOWN:
             jobs = f"; this affects {finding.name}" if finding.name else ""
             return Description(f"{subject} cannot run tasks", detail + jobs, *node)
         case FindingCode.NODE_SILENT:
-            why = detail or "if it stays silent, its tasks are placed on other nodes"
+            why = detail or "if this persists, its tasks will be rescheduled on other nodes"
             return Description(f"{subject} is not responding", why, *node)
         case FindingCode.DISK_FULL:
             summary = f"the disk of {subject} is nearly full"
@@ -246,18 +246,18 @@ def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
             summary = f"{who} can hold the floating address {subject}"
             return Description(summary, detail, "cube cluster settings", "cluster")
         case FindingCode.SITE_DOWN | FindingCode.SITE_AT_RISK | FindingCode.SITE_ON_ONE_NODE:
-            verb = f"and {plural(number - 1, 'other name')} lead" if number > 1 else "leads"
+            verb = f"and {plural(number - 1, 'other name')} point" if number > 1 else "points"
             summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
             return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
         case FindingCode.DNS_FAILED:
-            summary = f"the DNS records of {finding.name} cannot follow the nodes"
+            summary = f"the DNS records of {finding.name} cannot be updated"
             return Description(summary, detail, "cube dns ls", "cluster")
         case FindingCode.DNS_FOREIGN:
             summary = f"Cube did not create some DNS records of {detail}"
-            why = "it leaves them as they are, even when a node fails"
+            why = "Cube does not update them, even when a node fails"
             return Description(summary, why, f"cube dns take-over {finding.name}", "cluster")
         case FindingCode.CERTIFICATE:
-            summary = f"no new certificate for {subject}"
+            summary = f"cannot get a new certificate for {subject}"
             return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")
         case _:
             assert_never(code)

@@ -402,13 +402,15 @@ def _refusal(state: ClusterState, wanted: int) -> str:
     if older:
         return (
             f"{listed(older, NAMES_SHOWN_MAX)} {'runs' if len(older) == 1 else 'run'} an older version of "
-            "Cube without this; upgrade all nodes first"
+            "Cube that does not support this; upgrade all nodes first"
         )
     if state.settings.hold_level:
-        return "the cluster uses only what its older version knew, until `cube cluster settings level=auto`"
+        return (
+            "new features are disabled to allow a downgrade; run `cube cluster settings level=auto`"
+        )
     return (
-        "the nodes were upgraded a few minutes ago, and can still go back to an older version, "
-        "without this; try again later"
+        "the nodes were upgraded a few minutes ago and can still be downgraded, so this is not "
+        "available yet; try again later"
     )
 
 
@@ -422,7 +424,7 @@ def check_level(level: int) -> None:
     if level > LEVEL:
         raise TooOld(
             f"this version of Cube is too old for its cluster, which uses level {level}; this one "
-            f"knows {LEVEL}"
+            f"supports up to level {LEVEL}"
         )
     if level < OLDEST_LEVEL:
         raise DataTooOld(

@@ -34,18 +34,18 @@ def parse_users(data: bytes) -> Users:
     entries = [line.partition(":") for line in lines if line and not line.startswith("#")]
     for number, (name, _, hashed) in enumerate(entries, 1):
         if not (found := _BCRYPT.fullmatch(hashed)):
-            raise BadPacket(f"user {number} has no bcrypt hash, which `{MAKE_HASH}` makes")
+            raise BadPacket(f"user {number} has no bcrypt hash; create one with `{MAKE_HASH}`")
         if int(found[1]) > COST_MAX:
             raise BadPacket(
-                f"the hash of user {number} has a cost above {COST_MAX}; `{MAKE_HASH}` makes a "
-                "faster one"
+                f"the hash of user {number} has a cost above {COST_MAX}; create a faster one "
+                f"with `{MAKE_HASH}`"
             )
         if not _NAME.fullmatch(name) or not name.isprintable():
             raise BadPacket(
                 f"user {number} needs a name of 1 to 64 characters, without {{, }} or \\"
             )
     if not 0 < len(entries) <= USERS_MAX:
-        raise BadPacket(f"it has {len(entries)} users, and a login needs 1 to {USERS_MAX}")
+        raise BadPacket(f"it has {len(entries)} users, but a login needs 1 to {USERS_MAX}")
     return {name: hashed for name, _, hashed in entries}
 
 

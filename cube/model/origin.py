@@ -122,4 +122,4 @@ def describe_origin(origin: str) -> str:
         case "api":
             return "an API client"
         case _:
-            return "an unknown place"
+            return "an unknown source"

@@ -69,9 +69,9 @@ class ExecOrder(
     def validation_error(self) -> str:
         """Return a sentence that explains why the request is invalid, or an empty string."""
         if self.attach and self.files is not None:
-            return "files do not come from a one-off command"
+            return "files cannot be copied to or from a one-off command"
         if not (self.argv[0] if self.argv else self.attach):
-            return "argv is empty: there is no command"
+            return "argv is empty: no command specified"
         if any("\0" in argument for argument in (*self.argv, self.term)):
             return "a command cannot contain a NUL"
         if (
@@ -80,14 +80,14 @@ class ExecOrder(
         ):
             return f"the command is longer than {ARGV_BYTES_MAX} bytes"
         if not (0 < self.rows <= SIDE_MAX and 0 < self.columns <= SIDE_MAX):
-            return f"rows and columns are 1 to {SIDE_MAX}"
+            return f"rows and columns must be between 1 and {SIDE_MAX}"
         if len(self.term) > TERM_CHARS_MAX:
             return f"term is longer than {TERM_CHARS_MAX} characters"
         if self.files is not None:
             if "\0" in self.files.path or not 0 < len(self.files.path) <= PATH_CHARS_MAX:
-                return f"files.path has 1 to {PATH_CHARS_MAX} characters, and no NUL"
+                return f"files.path must be 1 to {PATH_CHARS_MAX} characters long, without NUL"
             if self.tty:
-                return "files do not come over a terminal"
+                return "files cannot be copied over a terminal"
         return ""
 
 

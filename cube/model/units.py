@@ -63,7 +63,9 @@ def parse_duration_ms(value: object) -> int:
             total += float(part[1]) * _DURATION_MS[part[2]]
             position = part.end()
         if position != len(text):
-            raise ValueError(f"{value!r} is not a duration; write '500ms', '10s', '5m' or '1h'")
+            raise ValueError(
+                f"{value!r} is not a duration; use a value such as '500ms', '10s', '5m' or '1h'"
+            )
         ms = round(total)
     else:
         raise ValueError("must be a duration such as '10s', or a number of seconds")
@@ -80,7 +82,7 @@ def parse_size_bytes(value: object) -> int:
         match = _SIZE.fullmatch(value.strip(" ")) if len(value) <= TEXT_CHARS_MAX else None
         if match is None:
             raise ValueError(
-                f"{value[:40]!r} is not a size; write bytes, or '64KiB', '64MiB', '1GiB'"
+                f"{value[:40]!r} is not a size; use bytes or a value such as '64MiB' or '1GiB'"
             )
         number = float(match[1]) * _SIZE_BYTES[match[2]]
     else:
@@ -103,7 +105,9 @@ def parse_cpu_milli(value: object) -> int:
                 raise ValueError
             cores = float(value)
         except (ValueError, OverflowError):
-            raise ValueError(f"{str(value)[:40]!r} is not a number of cores; write 0.25") from None
+            raise ValueError(
+                f"{str(value)[:40]!r} is not a number of cores; use a value such as 0.25"
+            ) from None
         if not 0 <= cores <= CPU_MILLI_MAX / 1000:
             raise ValueError("must be between 0 and 1000 cores")
         milli = round(cores * 1000)

@@ -73,11 +73,11 @@ def release_hint(claim: str, name: str, node: str) -> str:
     """Return what ends a claim, so that the volume `name` on `node` can be removed."""
     if claim.startswith(_STANDBY_CLAIM):
         return (
-            'set standby to "off" for the volume, and Cube deletes its copies\n'
+            'set standby to "off" for the volume to delete its copies\n'
             f"if cube status says that Cube did not create it: docker volume rm {name} on {node}"
         )
     if is_operation_claim(claim):
-        return "wait until it has ended"
+        return "wait for the operation to finish"
     return f"remove the job first: cube rm {claim.partition('.')[0]} (this keeps the volume's data)"
 
 
@@ -237,7 +237,7 @@ def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[
                 lost.setdefault((volume.job, volume.lost_with), set()).add(volume.name)
     return [
         f"job {job} lost {listed(sorted(names), NAMES_SHOWN_MAX)} when node {node} was removed; "
-        f"tasks that need the data do not start. See cube why {job}"
+        f"tasks that need the data cannot start; see cube why {job}"
         for (job, node), names in sorted(lost.items())[:WARNINGS_MAX]
     ]
 

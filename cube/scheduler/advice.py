@@ -61,15 +61,15 @@ def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
     """Return advice for a task that could not be started, or None for other error codes."""
     if code == "pull_failed":  # a transient failure of the registry or the network
         return (
-            f"check that the registry responds, and its name in groups.{group}.image",
-            "cube image push NAME    sends an image that is only on your machine",
+            f"check that the registry in groups.{group}.image is correct and reachable",
+            "cube image push NAME    uploads an image that exists only on your machine",
         )
     if code == IMAGE_PLATFORM:
         return platform_advice(group)
     if code in IMAGE_ERRORS:
         return (
-            f"check groups.{group}.image in the job file: its name and tag",
-            "cube image push NAME    sends an image that is only on your machine",
+            f"check the name and tag of groups.{group}.image in the job file",
+            "cube image push NAME    uploads an image that exists only on your machine",
             f"a private registry needs a login: groups.{group}.docker.registry_secret",
         )
     if code == "image_unavailable":
@@ -79,8 +79,8 @@ def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
         )
     if code == PORT_TAKEN:
         return (
-            "stop what uses the port; the task then starts by itself",
-            f"or choose another one in the job file: groups.{group}.ports",
+            "stop the program that uses the port; the task then starts automatically",
+            f"or choose another port in the job file: groups.{group}.ports",
         )
     if code in KEYS:
         return (f"check groups.{group}.{KEYS[code]} in the job file",)

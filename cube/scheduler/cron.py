@@ -22,6 +22,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RunEnd, RunStep
 from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RunStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.wording import reworded
 from cube.model.ids import JobId
 from cube.model.job import CronSpec, Overlap
 from cube.model.lifecycle import TaskState
@@ -187,36 +188,38 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
         )
     decision = decide(job, now_ms)
     if decision.problem:
-        summary = f"no run begins: {decision.problem}"
+        summary = f"no run can start: {decision.problem}"
     elif decision.step is not None:
         summary = "a run is due now"
     elif decision.wake_at_ms is None:
-        summary = f"{spec.schedule} never matches again"
+        summary = f"{spec.schedule} will never match again"
     else:
         remaining = format_duration(max(0, decision.wake_at_ms - now_ms))
         summary = f"the next run is due in {remaining}, at {local_time(spec, decision.wake_at_ms)}"
     active = cron.active
     if active and spec.overlap is Overlap.FORBID:
-        summary += f"; skipped when run {active[0].run} has not ended by then (overlap = forbid)"
+        summary += f"; skipped if run {active[0].run} is still active by then (overlap = forbid)"
     reasons = []
     last = next((run for run in reversed(cron.runs) if run.job_id and not run.active), None)
     if last is not None and last.status is RunStatus.FAILED:
         ago = format_duration(max(0, now_ms - last.finished_at_ms))
         reasons.append(
             Reason(
-                "run_failed", f"run {last.run} failed {ago} ago: {last.message or 'no task ran'}"
+                "run_failed",
+                f"run {last.run} failed {ago} ago: {reworded(last.message) or 'no task ran'}",
             )
         )
     latest_run = cron.runs[-1] if cron.runs else None
     if latest_run is not None and not latest_run.job_id:
         subject = (
-            f"{latest_run.count} due times were"
+            f"{latest_run.count} scheduled runs were"
             if latest_run.count > 1
-            else "the last due time was"
+            else "the last scheduled run was"
         )
         reasons.append(
             Reason(
-                f"run_{latest_run.status}", f"{subject} {latest_run.status}: {latest_run.message}"
+                f"run_{latest_run.status}",
+                f"{subject} {latest_run.status}: {reworded(latest_run.message)}",
             )
         )
     return Explanation(job.name, groups[0], (), ExplanationKind.WAITING, summary, tuple(reasons))
@@ -262,14 +265,14 @@ def waits_for(state: ClusterState, run: Job) -> str:
         if earlier.active and earlier.run < run.run and earlier.status is RunStatus.STOPPED:
             ids = state.ids_of_job(earlier.job_id)
             if any(not state.tasks[task_id].ended for task_id in ids):
-                return f"run {earlier.run} was stopped and has not ended yet"
+                return f"run {earlier.run} is still stopping"
     if parent.spec.cron is None or parent.spec.cron.overlap is Overlap.ALLOW:
         return ""
     for job_id in state.removed.get(run.name, ()):
         if state.jobs[job_id].parent and any(
             not state.tasks[task_id].ended for task_id in state.ids_of_job(job_id)
         ):
-            return f"run {state.jobs[job_id].run} of the removed job has not ended yet"
+            return f"run {state.jobs[job_id].run} of the removed job is still stopping"
     return ""
 
 

@@ -168,13 +168,13 @@ def _everywhere_problem(
     live = [task for task in tasks if task.live]
     if not spec.one_shot:
         if not live:
-            return "none of its tasks runs yet"
+            return "none of its tasks is running yet"
         return _shortfall("healthy", sum(task.serving for task in live), len(live))
     suitable = filters.nodes_of_everywhere(state, job, spec, tasks)
     wanted = {node.id for node in suitable if node.accepts_tasks}
     done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
     if not wanted:
-        return "no node fits it yet"
+        return "no node can run it yet"
     return _shortfall("completed", len(wanted & done), len(wanted))
 
 
@@ -232,7 +232,9 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
             service = state.service_named(text, spec.name)
             if isinstance(service, NoAddress):
                 path = join(f"groups.{name}.env", variable)
-                messages.append(f"{path}: {service.text} yet; the group waits until there is one")
+                messages.append(
+                    f"{path}: {service.text} yet; the group waits until it is available"
+                )
             if len(messages) == WARNINGS_MAX:
                 return messages
     return messages
@@ -245,7 +247,7 @@ def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near:
     if group_name not in other.spec.groups:
         near = closest_name(group_name, other.spec.groups) if names_near else ""
         suggestion = f" (did you mean `{job_name}/{near}`?)" if near else ""
-        return f"job {job_name} has no group {group_name}{suggestion}; the group waits until it has"
+        return f"job {job_name} has no group {group_name}{suggestion}; the group waits for it to be added"
     if other.spec.type is JobType.CRON:
         return f"job {job_name} is a cron job and is never healthy, so this group never starts"
     if other.stopped:

@@ -264,7 +264,7 @@ def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
             for task in group_pass.tasks
         ):
             return f"{text} (its post_start hooks may still be running)"
-        return text + (f" (no other node fits {stuck[0].name})" if stuck else "")
+        return text + (f" (no other node can run {stuck[0].name})" if stuck else "")
     first = min(tasks_with_message, key=lambda task: (task.slot, -task.created_at_ms, task.id))
     return f"{text} ({first.name}: {status_message(first)})"
 

@@ -18,6 +18,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.diagnostics.wording import reworded
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
@@ -99,7 +100,7 @@ def status(context: Context, node: Node) -> Reason | None:
     if node.restarting_until_ms:
         description = restarting(node.restarting_until_ms, context.now_ms)
         return Reason(Obstacle.NOT_READY, f"node is {description}", "ready", "restarting")
-    why = f" ({node.display_reason})" if node.status_reason else ""
+    why = f" ({reworded(node.display_reason)})" if node.status_reason else ""
     return Reason(
         Obstacle.NOT_READY, f"node is {node.status.value}{why}", "ready", node.status.value
     )
@@ -261,7 +262,10 @@ def max_per_node(context: Context, node: Node) -> Reason | None:
     if limit == 0 or have < limit:
         return None
     return Reason(
-        Obstacle.MAX_PER_NODE, f"already runs {have} of this group", f"at most {limit}", str(have)
+        Obstacle.MAX_PER_NODE,
+        f"already runs {have} of this group's tasks",
+        f"at most {limit}",
+        str(have),
     )
 
 
@@ -412,6 +416,6 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
         case Obstacle.HELD:
             return f"{nodes} {are} reserved for another job"
         case Obstacle.KEPT:
-            return f"room is kept for a failover on {nodes}"
+            return f"capacity is reserved for a failover on {nodes}"
         case _:
             assert_never(code)

@@ -100,10 +100,10 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
         return None
     names = listed([node.name for node in held], NAMES_SHOWN_MAX)
     return (
-        f"{len(held)} of {len(nodes)} nodes are not responding ({names}). More than half would go "
-        f"down within {format_duration(BRAKE_WINDOW_MS)}, which points to the network or the leader, so "
-        "their tasks are not replaced until half of the nodes are back, or `cube node rm` has removed "
-        "those that are permanently lost"
+        f"{len(held)} of {len(nodes)} nodes are not responding ({names}); more than half would go "
+        f"down within {format_duration(BRAKE_WINDOW_MS)}, which suggests a network or leader problem, so "
+        "their tasks are not replaced until half of the nodes are back or you remove the "
+        "permanently lost ones with `cube node rm`"
     )
 
 
@@ -259,7 +259,7 @@ class Liveness:
                 return NodeStatus.READY, ""
             if is_down or gossip_status is None:
                 return node.status, node.status_reason  # gossip has not seen the node yet
-            return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
+            return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if is_down:
             return node.status, node.status_reason
         is_alive = gossip_status is GossipStatus.ALIVE
@@ -269,7 +269,7 @@ class Liveness:
         if silent_ms >= grace_ms:
             return NodeStatus.DOWN, f"{SILENT_FOR} {format_duration(silent_ms)}"
         if gossip_status not in (GossipStatus.ALIVE, None):
-            return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
+            return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if silent_ms > self._gap_ms:
             return NodeStatus.SUSPECT, f"{SILENT_FOR} {format_duration(silent_ms)}"
         return node.status, node.status_reason  # too early to decide, so keep the current status
@@ -301,8 +301,8 @@ class Liveness:
             names = ", ".join(nodes[node_id].name for node_id, _, _ in down[:5])
             brake = (
                 f"{len(recent)} of {registered} nodes would be down within "
-                f"{format_duration(BRAKE_WINDOW_MS)} ({names}): this points to the network or "
-                "this node, so their tasks are not replaced until half of them are back"
+                f"{format_duration(BRAKE_WINDOW_MS)} ({names}): this suggests a problem with "
+                "the network or this node, so their tasks are not replaced until half of them are back"
             )
             changes = [
                 (node_id, NodeStatus.SUSPECT, BRAKED)

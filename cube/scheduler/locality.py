@@ -346,7 +346,7 @@ def _pin_to_partner(
             detail = f"{name}, whose network it uses, is not running yet"
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.PARTNER, 0, detail))
         elif homes.get(slot, other.node_id) != other.node_id:
-            detail = f"its volume is on another node than {name}, whose network it uses"
+            detail = f"its volume is not on the same node as {name}, whose network it uses"
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.VOLUME, 0, detail))
         else:
             at.append((slot, other.node_id))

@@ -103,14 +103,18 @@ class MisplacedTasks:
         """Return the reason why the task is tied to its node, or "" if it is not."""
         draft, group = self._draft, self._group
         if draft.job.spec.type is not JobType.SERVICE or group.one_shot:
-            return "tasks that end by themselves are not moved"
+            return "tasks that run to completion are not moved"
         if group.partner:
             owner = f"{draft.job.name}.{group.partner}.{task.slot}"
-            return f"{owner} is there, whose network it uses"
+            return f"it uses the network of {owner} on that node"
         homes = local_volumes(draft.state, draft.job, self._name, group, task.slot)
         if homes:
             names = ", ".join(home.name for home in homes)
-            return f"volume {names} is there" if len(homes) == 1 else f"volumes {names} are there"
+            return (
+                f"volume {names} is on that node"
+                if len(homes) == 1
+                else f"volumes {names} are on that node"
+            )
         if obstacle.code == Obstacle.DRIVER and group.is_leased:
             return "it cannot be stopped there, and must not run twice"
         return ""
@@ -130,7 +134,7 @@ class MisplacedTasks:
         movable = list(tasks[: len(self._places)])
         for number, task in enumerate(tasks):
             is_stuck = number >= len(movable)
-            stay_reason = "no other node fits" if is_stuck else ""
+            stay_reason = "no other node is suitable" if is_stuck else ""
             draft.misplaced.append(Misplaced(task, self._moving[task.id], stay_reason, is_stuck))
         if len(movable) < len(tasks):
             draft.wake(draft.now_ms + RECHECK_INTERVAL_MS)

@@ -46,7 +46,7 @@ def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
         and driver.healthy
     ]
     if not nodes:
-        return "no node that accepts tasks has its driver and meets its constraints"
+        return "no available node has the group's driver and meets its constraints"
     platforms = state.platforms_of(job, group)
     able = [node for node in nodes if filters.can_run_image(group, node, platforms)]
     if not able:

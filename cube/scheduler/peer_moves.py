@@ -34,7 +34,7 @@ class Turn(msgspec.Struct, frozen=True):
     @property
     def reason(self) -> str:
         if self.costs_majority:
-            return f"{self.peer} is not ready, so stopping {self.task.name} would cost the majority"
+            return f"{self.peer} is not ready, so stopping {self.task.name} would break the quorum"
         return f"peers move one at a time, and {self.peer} has not finished"
 
 

@@ -59,13 +59,13 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     groups = sorted(spec.groups.items())
     if hosts and (paths := [f"groups.{name}.internal" for name, one in groups if one.internal]):
         messages.append(
-            f"{listed(paths, PATHS_MAX)}: tasks on nodes without the network between tasks "
-            "can still reach the internet; to shut them off, set network_mode to none"
+            f"{listed(paths, PATHS_MAX)}: tasks on nodes outside the task network "
+            "can still reach the internet; to isolate them, set network_mode to none"
         )
     paths = [f"groups.{name}.ingress" for name, one in groups if _has_only_site(one)]
     if is_reachable and paths:
         messages.append(
-            f"{listed(paths, PATHS_MAX)}: on nodes without the network between tasks, the "
+            f"{listed(paths, PATHS_MAX)}: on nodes outside the task network, the "
             "site's port is also open on a free port of the host, without HTTPS"
         )
     for group_name, group in groups:
@@ -75,12 +75,12 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
             path = f"groups.{group_name}.ports.{name}.publish"
             if len(hosts) > 1:
                 messages.append(
-                    f"{path}: port {port.publish} answers only on hosts where a task of {group_name} runs; "
+                    f"{path}: port {port.publish} is reachable only on hosts where {group_name} runs; "
                     "there is no network between the nodes"
                 )
             elif group.count > 1:
                 messages.append(
-                    f"{path}: port {port.publish} leads to one of the {group.count} tasks; there is no "
+                    f"{path}: port {port.publish} reaches only one of the {group.count} tasks; there is no "
                     "network between the nodes"
                 )
     return messages

@@ -158,7 +158,7 @@ def _held_by(
     """Return why the task still occupies its slot, or None if it has exited or was abandoned."""
     node = state.nodes.get(task.node_id)
     node_name = task.node_id if node is None else node.name
-    unconfirmed = f"{node_name} has not said that {task.name} ({task.id}) is gone"
+    unconfirmed = f"{node_name} has not confirmed that {task.name} ({task.id}) has stopped"
     if not task.ended:
         unconfirmed = f"{task.name} ({task.id}) on {node_name} has not stopped yet"
     if node is None or node.status not in _DEAD_STATUSES:
@@ -168,11 +168,11 @@ def _held_by(
     if needed_ms is None:
         if _was_abandoned(state, task):
             return None
-        return LeaseWait(0, f"{unconfirmed}, and it was placed without a lease: it may run on")
+        return LeaseWait(0, f"{unconfirmed}; the task has no lease, so it may keep running")
     left_ms = needed_ms - _silence_ms(node, now_ms, silent_ms)
     if left_ms <= 0:
         return None
-    detail = f"{task.name} ({task.id}) may still be running on {node_name}, which does not respond"
+    detail = f"{task.name} ({task.id}) may still be running on {node_name}, which is not responding"
     return LeaseWait(now_ms + left_ms, detail)
 
 

@@ -27,7 +27,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         if declared.databases and (others := _left_behind(spec)):
             names = listed(others, NAMES_SHOWN_MAX)
             messages.append(
-                f"{path}.standby: only the database fails over by itself, and not {names}; to "
+                f"{path}.standby: only the database fails over automatically, not {names}; to "
                 "change that, set standby and max_loss for the job's other volumes"
             )
         if automatic := declared.automatic:
@@ -60,7 +60,7 @@ def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) ->
         groups = listed(declared.groups, NAMES_SHOWN_MAX)
         yield f"no second host can run {groups}, so there is no standby until one can"
     if borrowed := borrowed_volumes(state, spec.name, declared.volumes):
-        yield f"volume {borrowed[0]} is only granted to this application, so its owner's jobs decide"
+        yield f"volume {borrowed[0]} is only granted to this application, so its owner controls its standby"
 
 
 def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:
@@ -68,8 +68,8 @@ def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> It
     groups = [spec.groups[name] for name in declared.groups]
     lost_after = exact_duration(min(group.lost_after_ms for group in groups))
     yield (
-        f"tasks of {listed(declared.groups, NAMES_SHOWN_MAX)} stop when their node is cut off, or "
-        f"the cluster has no leader, for {lost_after} (lost_after)"
+        f"tasks of {listed(declared.groups, NAMES_SHOWN_MAX)} stop if their node is unreachable or "
+        f"the cluster has no leader for {lost_after} (lost_after)"
     )
     for other in _other_users(state, spec, declared):
         shared = [
@@ -89,15 +89,15 @@ def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> It
     }
     terms["margin"] = bound_ms - sum(terms.values())
     yield (
-        f"an automatic failover of {listed(list(declared.volumes), NAMES_SHOWN_MAX)} gives up at "
+        f"an automatic failover of {listed(list(declared.volumes), NAMES_SHOWN_MAX)} loses at "
         f"most {exact_duration(bound_ms)} of writes "
         f"({' + '.join(f'{key} {exact_duration(ms)}' for key, ms in terms.items())})"
     )
     interval_ms = declared.interval_ms(state.settings.volumes.standby_ms)
     if interval_ms <= max_loss_ms < 2 * interval_ms:
         yield (
-            f"with a copy every {exact_duration(interval_ms)}, one slow round is enough to make Cube "
-            f"ask instead; allow at least {exact_duration(2 * interval_ms)}"
+            f"with a copy every {exact_duration(interval_ms)}, one slow copy is enough to prevent an "
+            f"automatic failover; allow at least {exact_duration(2 * interval_ms)}"
         )
 
 

@@ -112,7 +112,7 @@ def replica_warnings(nodes: Mapping[NodeId, Node]) -> list[str]:
 _WARNING_TEMPLATES: dict[str, str] = {
     Verdict.REPLACED: (
         "the cluster state on {nodes} differed at log entry {index} and was replaced by the leader's; "
-        f"please report it, and keep {REPLACED_STATE_FILE} of that node's data directory"
+        f"please report it, and keep {REPLACED_STATE_FILE} from that node's data directory"
     ),
     Verdict.ODD: (
         "the cluster state on {nodes} differs from the leader's at log entry {index}, again within a day; "
@@ -120,6 +120,6 @@ _WARNING_TEMPLATES: dict[str, str] = {
     ),
     Verdict.SPLIT: (
         "the cluster state on {nodes} differs at log entry {index}, and no majority shows which one is "
-        "right; docs/disasters.md lists what to do"
+        "right; see docs/disasters.md"
     ),
 }

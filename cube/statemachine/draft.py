@@ -128,9 +128,7 @@ class Draft:
         elif kind == "drain":
             message = "its tasks move to other nodes" if is_draining else "ended"
         elif kind == "dns":
-            message = (
-                "its address leaves the DNS" if node.dns_until_ms else "it is in the DNS again"
-            )
+            message = "being removed from DNS" if node.dns_until_ms else "added back to DNS"
         elif kind == "eligibility":
             message = "takes new tasks again" if node.eligible else "takes no new tasks"
         self.events.append(

@@ -46,7 +46,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
 
 def test_site_accepts_writes_again_by_itself_after_the_databases_host_dies(team: Team) -> None:
     output = team.cube("run", "--build", "-f", "compose.yaml", "-f", "compose.failover.yaml")
-    assert f"failover of {VOLUME} gives up at most 63s of writes" in output
+    assert f"failover of {VOLUME} loses at most 63s of writes" in output
     [home] = [one for one in team.cluster.agents if one.name == volume(team)["node_name"]]
     team.command_host = team.request_host = home.number % len(team.cluster.agents) + 1
     with contextlib.ExitStack() as stack:

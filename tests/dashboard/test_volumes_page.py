@@ -172,7 +172,7 @@ async def test_user_can_fail_over_and_acknowledge_from_the_dashboard(tmp_path: P
         await expect(volumes).to_contain_text("Cube asks first")
 
         world.do(c.SetNodeStatus(world.term, standby.source, NodeStatus.DOWN))
-        await expect(failovers).to_contain_text(f"off-1 has a copy that is good until {second}")
+        await expect(failovers).to_contain_text(f"off-1 has a copy that is current as of {second}")
         await expect(volumes).to_contain_text(f"lose writes after {second}")
         await volumes.get_by_role("button", name="Fail over…").click()
         dialog = page.locator("dialog")

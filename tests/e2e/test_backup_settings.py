@@ -34,7 +34,7 @@ def test_repository_is_set_only_if_it_opens_and_plain_restic_takes_its_password(
             setting = f"volume_repository={s3.address(bucket)}"
             return cluster.cube("cluster", "settings", setting, code=code).stderr
 
-        assert "does not open the repository" in set_repository("other", None)
+        assert "is not the repository's password" in set_repository("other", None)
         assert "backup/password" not in cluster.cube("secret", "ls").stdout
         assert "s3:" not in cluster.cube("cluster", "settings").stdout
 

@@ -65,7 +65,7 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
         change(n2, new)
         refused = cluster.cube("rebalance", at=n1, code=None)
         assert refused.returncode
-        assert "n3 runs an older version of Cube without this" in refused.stderr
+        assert "n3 runs an older version of Cube that does not support this" in refused.stderr
         assert "n1, n2 run 99.0.0, n3 runs " in cluster.cube("status", at=n1).stdout
         change(n2, old)  # Downgrade n2 to the old version.
         change(n2, new)

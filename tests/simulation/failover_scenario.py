@@ -106,7 +106,7 @@ class DatabaseOwner(Owner):
             lambda agent: agent.served.ask("POST", "/v1/jobs/plan", render(spec), spec.name),
             REQUEST_TIMEOUT_S,
         )
-        found = re.search(r"gives up at most (\w+) of writes", body.decode())
+        found = re.search(r"loses at most (\w+) of writes", body.decode())
         return None if found is None else parse_duration_ms(found[1]) / 1000
 
     async def act(self) -> None:

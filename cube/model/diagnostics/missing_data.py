@@ -15,7 +15,7 @@ from cube.model.volume_sets import set_of, set_or_alone
 def describe_missing(state: ClusterState, data: VolumeData) -> str:
     return (
         f"the data of volume {data.name} has been missing from {state.name_of_node(data.node_id)} "
-        f"since {format_time(data.missing_since_ms)}, so no task starts with it"
+        f"since {format_time(data.missing_since_ms)}, so tasks that use it cannot start"
     )
 
 
@@ -24,7 +24,7 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
     reference = volume_reference(state, data.node_id, data.name)
     if data.name in unrecorded_volumes(state, data.node_id):
         node = state.name_of_node(data.node_id)
-        return [f"cube volume recover {data.name}@{node} --empty    starts afresh"]
+        return [f"cube volume recover {data.name}@{node} --empty    starts with an empty volume"]
     sources = []
     if copy := usable_copy(state, set_or_alone(state, data.node_id, data.name)):
         node = state.name_of_node(copy.node_id)
@@ -41,8 +41,8 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
             f"cube volume {text}, from {format_time(at_ms)}"
             for at_ms, text in sorted(sources)[::-1]
         ),
-        f"cube volume import {reference} PATH    uses a copy of your own",
-        f"cube volume recover {reference} --empty    starts afresh",
+        f"cube volume import {reference} PATH    uses your own copy",
+        f"cube volume recover {reference} --empty    starts with an empty volume",
         "if the tasks empty this volume themselves, mark their service as disposable",
     ]
 

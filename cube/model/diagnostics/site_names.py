@@ -20,7 +20,9 @@ from cube.model.units import listed
 from cube.model.views.forecast import SiteForecastView
 
 ADDRESSES_NAMED_MAX = 3
-_FOLLOW = "let Cube keep the DNS records (dns_provider), or use ingress_address or a load balancer"
+_FOLLOW = (
+    "let Cube manage the DNS records (dns_provider), or use ingress_address or a load balancer"
+)
 _REASONS = {
     Obstacle.DRAINED: "is drained",
     Obstacle.PORT_TAKEN: f"has another program on port {HTTPS_PORT}",
@@ -155,7 +157,7 @@ def site_findings(state: ClusterState) -> Iterator[Finding]:
 def _passing(finding: Finding) -> Finding:
     """Return the finding for names that Cube manages, where only cached records are stale."""
     if finding.code is FindingCode.SITE_DOWN:
-        detail = "Cube points the DNS records to other nodes, and visitors follow within the TTL"
+        detail = "Cube points the DNS records to other nodes, which takes effect within the TTL"
         return replace(finding, detail=detail, is_implied=True)
     return replace(finding, is_expected=True)
 
@@ -214,11 +216,11 @@ def site_forecasts(
             reason = (
                 f"some visitors are still sent to {lost.name}"
                 if is_left
-                else f"the name leads to no working node but {lost.name}"
+                else f"{lost.name} is the only working node that the name points to"
             )
             if site.spares and not keeps_quorum:
                 reason += ", because Cube cannot change DNS records without a quorum"
             yield SiteForecastView(site.host, not is_left, reason, "" if site.spares else _FOLLOW)
         elif site.is_floating and not keeps_quorum:
-            reason = "no node holds the floating address without a quorum"
+            reason = "no node can hold the floating address without a quorum"
             yield SiteForecastView(site.host, not is_left, reason)

@@ -128,27 +128,27 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
         for status in (BackupStatus.MISSING, BackupStatus.LATE, BackupStatus.FAILING)
     )
     if not state.settings.volumes.repository:
-        hint = (
-            'set cube cluster settings volume_repository=ADDRESS, or the volume\'s backup to "off"'
-        )
+        hint = 'run cube cluster settings volume_repository=ADDRESS, or set the volume\'s backup to "off"'
         return [f"{_subject(missing)} not backed up; {hint}"] if missing else []
     warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
     if others := failing[FAILURES_SHOWN_MAX:]:
-        warnings.append(f"{_subject(others)} failing to back up too; see cube volume ls")
+        warnings.append(f"{_subject(others)} also failing to back up; see cube volume ls")
     if slow := [volume for volume in (*missing, *late) if volume.running_ms]:
         slowest = max(slow, key=lambda volume: volume.running_ms)
         warnings.append(
-            f"{_subject(slow)} still being backed up, after {format_duration(slowest.running_ms)}; "
-            f"cube volume cancel {slowest.data.name} stops it"
+            f"{_subject(slow)} still being backed up after {format_duration(slowest.running_ms)}; "
+            f"to stop the backup, run cube volume cancel {slowest.data.name}"
         )
         missing, late = ([one for one in some if not one.running_ms] for some in (missing, late))
     if missing:
-        hint = f"cube volume backup {missing[0].data.name} makes one"
+        hint = f"run cube volume backup {missing[0].data.name}"
         warnings.append(f"{_subject(missing)} still without a backup; {hint}")
     if late:
         oldest_ms = min(volume.data.backup.at_ms for volume in late if volume.data.backup)
         age = format_duration(now_ms - oldest_ms)
-        warnings.append(f"{_subject(late)} overdue for a backup, after {age}; see cube volume ls")
+        warnings.append(
+            f"{_subject(late)} overdue for a backup (none for {age}); see cube volume ls"
+        )
     return warnings + repository_warnings(state)
 
 
@@ -163,7 +163,7 @@ def _failure(volume: WatchedVolume, now_ms: int) -> str:
     data = volume.data
     failure = describe_backup_failure(data, volume.node)
     assert failure is not None
-    hint = f"cube volume backup {data.name} tries again"
+    hint = f"to retry, run cube volume backup {data.name}"
     if failure.code == FailureCode.REPOSITORY_GONE:
         hint = failure.hint
     last = "it has no backup"
@@ -179,7 +179,7 @@ def repository_warnings(state: ClusterState) -> list[str]:
     warnings = [READ_ONLY] if state.settings.volumes.is_read_only else []
     if is_repository_exposed(state):
         warnings.append(
-            "the cluster's state, keys and images are not backed up, because a thief may be able to "
+            "the cluster's state, keys and images are not backed up, because an attacker may be able to "
             f"read the repository; set new values with cube secret set {PASSWORD_SECRET} and "
             f"cube secret set {CREDENTIALS_SECRET}, then run "
             "cube cluster settings volume_repository=NEW_ADDRESS with an address that is still empty"
@@ -192,7 +192,7 @@ def repository_warnings(state: ClusterState) -> list[str]:
         warnings.append(f"{_STAGES[check.stage]}{of_volume} failed: {why}")
     if state.settings.volumes.is_password_unsaved:
         warnings.append(
-            f"the generated password of the backups ({PASSWORD_SECRET}) may exist only in this "
-            "cluster; keep it elsewhere, then run cube cluster settings volume_password_saved=on"
+            f"the generated backup password ({PASSWORD_SECRET}) may exist only in this "
+            "cluster; save a copy elsewhere, then run cube cluster settings volume_password_saved=on"
         )
     return warnings

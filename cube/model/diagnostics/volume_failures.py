@@ -13,10 +13,10 @@ _VERBS = {
     OperationKind.RESTORE: "restore",
     OperationKind.FAILOVER: "fail over",
     OperationKind.IMPORT: "import",
-    OperationKind.UNDO: "bring back the earlier data of",
+    OperationKind.UNDO: "restore the previous data of",
 }
 _UNFIT = {
-    Obstacle.NOT_READY.value: "takes no new tasks",
+    Obstacle.NOT_READY.value: "is not accepting new tasks",
     Obstacle.CPU.value: "has too little unreserved CPU for the tasks",
     Obstacle.MEMORY.value: "has too little unreserved memory for the tasks",
     Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
@@ -41,16 +41,16 @@ _TEXTS = {
     FailureCode.STALLED: ("{detail} stopped copying while the tasks were stopped", "{again}"),
     FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
     FailureCode.IN_USE: (
-        "a container on {node} still has volume {detail}",
+        "a container on {node} still mounts volume {detail}",
         "wait until the old task has been removed, then: {again}",
     ),
     FailureCode.FOREIGN: (
         "volume {detail} was not created by this cluster",
-        'if its job may have that data, add "volumes" to [drivers.docker] allow on its node',
+        'to let the job use that data, add "volumes" to [drivers.docker] allow on its node',
     ),
     FailureCode.NOT_ASSIGNED: (
-        "volume {detail} was not created for the application that names it",
-        "if the application may have that data: cube app assign APP volume={detail}",
+        "volume {detail} was not created for the application that mounts it",
+        "to let the application use that data: cube app assign APP volume={detail}",
     ),
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
     FailureCode.NO_TOOLS: (
@@ -60,7 +60,7 @@ _TEXTS = {
     FailureCode.NO_DATA: ("the data of volume {detail} is missing", "cube volume history {name}"),
     FailureCode.IMAGE: ("{node} could not pull an image: {detail}", "{again}"),
     FailureCode.ENGINE: ("the container engine failed: {detail}", "cube node show {node}"),
-    FailureCode.TRANSFER: ("the copying failed: {detail}", "{again}"),
+    FailureCode.TRANSFER: ("the data transfer failed: {detail}", "{again}"),
     FailureCode.BAD_ARCHIVE: (
         "the archive cannot be unpacked: {detail}",
         "check it with tar -tvf; it must be complete, without device files, absolute paths or ..",
@@ -75,7 +75,7 @@ _TEXTS = {
         "run the command with cube exec to see its output",
     ),
     FailureCode.WRONG_PASSWORD: (
-        "the secret backup/password does not open the repository",
+        "the secret backup/password is not the repository's password",
         "cube secret set backup/password    (enter the repository's password)",
     ),
     FailureCode.UNSTEADY: (
@@ -96,11 +96,11 @@ _TEXTS = {
     ),
     FailureCode.WRITE_REFUSED: (
         "the repository is full or refuses writes: {detail}",
-        "check its free space and quota, and that its login may write, then: {again}",
+        "check its free space and quota, and that the credentials allow writes, then: {again}",
     ),
     FailureCode.REPOSITORY_GONE: (
         "the repository that held the backups {detail}",
-        "bring it back or mount it; to start over, run cube cluster settings "
+        "restore or mount the repository; to start over, run cube cluster settings "
         "volume_repository=off, and then set the address again",
     ),
     FailureCode.REPOSITORY: (
@@ -121,8 +121,8 @@ _TEXTS = {
         "restore PostgreSQL's default for that setting; pg_hba.conf must also be writable",
     ),
     FailureCode.DATA_OUTSIDE: (
-        "the standby would not get {detail}",
-        "keep the whole data directory in volume {name} and nothing else, or set standby to an "
+        "the standby would not include {detail}",
+        "store the whole data directory, and nothing else, in volume {name}, or set standby to an "
         "interval",
     ),
     FailureCode.OTHER_DATABASE: (
@@ -133,22 +133,22 @@ _TEXTS = {
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
     FailureCode.NOT_STARTING: (
         "the standby's server on {node} does not start: {detail}",
-        "Cube keeps trying; cube ps names the standby's task, whose log may say more",
+        "Cube keeps retrying; find the standby's task with cube ps, and check its log",
     ),
     FailureCode.NOT_ARCHIVED: (
         "the archived WAL does not cover that time{detail}",
-        "choose another time, or give --at the id of a backup from cube volume history {name}",
+        "choose another time, or set --at to a backup id from cube volume history {name}",
     ),
     FailureCode.RECOVERY: (
         "PostgreSQL could not replay the WAL: {detail}",
-        "choose another time, or give --at the id of a backup from cube volume history {name}",
+        "choose another time, or set --at to a backup id from cube volume history {name}",
     ),
 }
 # The texts that differ for a standby's round, which involves two nodes and is repeated anyway.
 _ROUND_TEXTS = {
     FailureCode.REPLICATION: (
         "PostgreSQL's replication failed: {detail}",
-        "Cube keeps trying; cube ps names the standby's task, whose log may say more",
+        "Cube keeps retrying; find the standby's task with cube ps, and check its log",
     ),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
@@ -240,9 +240,9 @@ def _detail(failure: VolumeFailure) -> str:
     numbers = [whole_number(word) for word in detail.split()]
     match failure.code, numbers:
         case FailureCode.NO_SPACE, [int(needed), int(free)]:
-            return f"has {format_size(free)} free, and {format_size(needed)} are needed"
+            return f"has {format_size(free)} free, but needs {format_size(needed)}"
         case FailureCode.NO_SPACE, [int(free)]:
-            return f"has {format_size(free)} free, which is too little"
+            return f"has {format_size(free)} free, which is not enough"
         case FailureCode.NO_SPACE, _:
             return "has run out of disk space"
         case FailureCode.FREEZE_TOO_LONG, [int(limit_ms)]:

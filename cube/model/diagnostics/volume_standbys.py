@@ -171,7 +171,7 @@ def stream_cause(state: ClusterState, standby: Standby) -> tuple[str, str]:
         return "the database is not running", ""
     if stream.database is None:
         return "waiting for PostgreSQL to accept connections", ""
-    hint = f"if this lasts, check the disks and the link to {target}"
+    hint = f"if this persists, check the disks and the link to {target}"
     if standby.has_own_copy:
         return f"{target} is catching up", hint
     return f"seeding {target}, {stream.percent}% done", hint
@@ -210,7 +210,7 @@ def freeze_hint(state: ClusterState, node_id: NodeId, name: str, failure: Volume
 
 def describe_copy(copy: StandbyCopy) -> str:
     """Say how good a copy is, in words that follow "is"."""
-    return "in sync" if copy.in_sync else f"good until {format_time(copy.at_ms)}"
+    return "in sync" if copy.in_sync else f"current as of {format_time(copy.at_ms)}"
 
 
 def absent_part(state: ClusterState, node_id: NodeId, name: str) -> str:
@@ -242,7 +242,7 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         return f'{limit}, which is the limit; set standby to "off" for some volumes'
     if standby is None:
         return (
-            f"no host other than that of {watched.home} can run its tasks; add a node or make room "
+            f"only the host of {watched.home} can run its tasks; add a node or make room "
             'on one, or set standby to "off" for the volume'
         )
     if standby.stream is not None:
@@ -259,15 +259,15 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
     elif state.nodes[standby.target].status is not NodeStatus.READY:
         cause, hint = f"{target} is not responding", f"see cube node show {target}"
     else:
-        cause = f"{target} has not finished a round in time"
-        hint = "if this lasts, choose a longer standby interval"
+        cause = f"{target} did not finish updating the copy in time"
+        hint = "if this persists, choose a longer standby interval"
         if options.max_loss_ms:  # a longer interval would make the copy older still
-            hint = f"if this lasts, check the disks and the link to {target}, or raise max_loss"
+            hint = f"if this persists, check the disks and the link to {target}, or raise max_loss"
         hint = postgres_hint(state, standby.source, name) or hint
     if copy is None:
         lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"
         return f"{cause}; {lack}; {hint}"
-    last = f"its copy is good until {format_time(copy.at_ms)}"
+    last = f"its copy is current as of {format_time(copy.at_ms)}"
     if 0 < options.max_loss_ms < now_ms - copy.at_ms:
         limit = format_duration(options.max_loss_ms)
         last += f", which is too old for an automatic failover (max_loss is {limit})"

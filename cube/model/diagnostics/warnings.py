@@ -43,7 +43,10 @@ def warnings(spec: JobSpec) -> list[str]:
         found = [(path, message) for path, applies, message in _GROUP if applies(group)]
         if spec.is_everywhere(group) and group.update.order is UpdateOrder.START_FIRST:
             found.append(
-                ("update.order", "updates stop the old task first: a node has one task of it")
+                (
+                    "update.order",
+                    "updates stop the old task first: the group runs only one task per node",
+                )
             )
         messages += _autoscale_target(base, group)
         if group.driver is DriverName.DOCKER:
@@ -56,7 +59,7 @@ def warnings(spec: JobSpec) -> list[str]:
                     listens = f"$CUBE_PORT_{port_name.upper().replace('-', '_')}"
                     path = f"{base}.ports.{port_name}.target"
                     messages.append(
-                        f"{path}: a process listens on {listens}; {port.target} is its port at the "
+                        f"{path}: a process listens on {listens}; port {port.target} applies only to the "
                         "group's own address"
                     )
     return messages + [f"{listed(at, PATHS_MAX)}: {message}" for message, at in paths.items()]
@@ -71,8 +74,8 @@ def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
     threshold_milli = target_milli * (100 + TOLERANCE_PERCENT) / 100
     if 0 < group.cpu_max_milli <= threshold_milli:
         return [
-            f"{base}.autoscale.cpu: no task is ever added, because that takes more than "
-            f"{threshold_milli / 1000:g} cores a task and the limit is {group.cpu_max_milli / 1000:g}"
+            f"{base}.autoscale.cpu: the group can never scale up, because that requires more than "
+            f"{threshold_milli / 1000:g} cores per task and the limit is {group.cpu_max_milli / 1000:g}"
         ]
     if reserved_milli == GroupSpec().resources.cpu_milli:
         return [
@@ -89,7 +92,7 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
         return []
     return [
         f"name: {spec.name} is a top-level domain, so for tasks in this job's networks "
-        f"{min(spec.groups)}.{spec.name} leads to this job, not to the internet"
+        f"{min(spec.groups)}.{spec.name} resolves to this job, not to the internet"
     ]
 
 
@@ -99,10 +102,10 @@ def _loopback_name_servers(group: GroupSpec) -> list[tuple[str, str]]:
     return [
         (
             "docker.dns",
-            f"{server} means the node, not the container, and is skipped unless the "
-            "node allows host_network and the job is in no application"
+            f"{server} refers to the node, not the container, and is ignored unless the "
+            "node allows host_network and the job is not part of an application"
             if is_node_loopback(server)
-            else f"{server} is skipped; write the address of another name server",
+            else f"{server} is ignored; specify another name server",
         )
         for server in servers
     ]
@@ -123,7 +126,7 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
             if other != name:
                 messages.append(
                     f"groups.{name}.mounts[{number}]: {other} mounts {mount.source} too; without "
-                    "shared = true in both, each may have its own, on another node"
+                    "shared = true in both, each group may get its own volume on a different node"
                 )
     return messages
 
@@ -159,8 +162,8 @@ def _on_one_node(spec: JobSpec) -> list[str]:
 
 def _secrets_in_env(group: GroupSpec) -> list[tuple[str, str]]:
     message = (
-        "Docker keeps a container's environment on its disk, and shows it in docker inspect: mount "
-        "the secret instead, where the program can read a file"
+        "Docker keeps a container's environment on disk and shows it in docker inspect; mount "
+        "the secret instead if the program can read it from a file"
     )
     return [
         (join("env", variable), message)

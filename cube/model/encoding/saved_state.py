@@ -84,7 +84,7 @@ def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
     expected = (signed(header, key).mac.encode() for key in cluster_keys)
     if not any(hmac.compare_digest(header.mac.encode(), mac) for mac in expected):
         raise BadPacket(
-            "it is not signed with these keys: it was changed, or the keys are another cluster's, "
+            "it is not signed with these keys: it was changed, or the keys belong to another cluster "
             "or were replaced by cube cluster rotate-ca"
         )
 
@@ -144,7 +144,7 @@ def decode_head(head: bytes) -> SavedHeader:
 def check(header: SavedHeader, found: StreamDigest) -> None:
     """Raise BadPacket unless the size and digest of the state match the header."""
     if found.size != header.size:
-        raise BadPacket(f"it has {found.size} bytes of state, and should have {header.size}")
+        raise BadPacket(f"it has {found.size} bytes of state instead of {header.size}")
     if found.hex != header.digest:
         raise BadPacket("it is damaged: its state does not match its checksum")
 

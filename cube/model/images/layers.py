@@ -118,6 +118,8 @@ def _fields(pairs: Any, keys: tuple[str, ...]) -> dict[str, Any]:
         if key is None:
             continue
         if written != key or key in found:
-            raise ValueError(f"the key {key!r} must appear at most once, in exactly this spelling")
+            raise ValueError(
+                f"the key {key!r} must appear at most once, with exactly this spelling"
+            )
         found[key] = value
     return found

@@ -114,19 +114,19 @@ def parse_manifest(data: bytes, content_type: str) -> Manifest:
         raise ValueError(_SCHEMA_1_ERROR)
     kind = declared_type or raw.media_type
     if kind not in MANIFESTS:
-        raise ValueError(f"unknown type of manifest: {kind[:100]!r}")
+        raise ValueError(f"unknown manifest type: {kind[:100]!r}")
     if raw.media_type not in ("", kind):
         raise ValueError(f"sent as {kind}, but its mediaType is {raw.media_type[:100]!r}")
     return _index(raw, kind) if kind in INDEXES else _image(raw, kind)
 
 
-_SCHEMA_1_ERROR = "manifests of schema 1 are not supported; push with Docker 1.10 or newer"
+_SCHEMA_1_ERROR = "schema 1 manifests are not supported; push with Docker 1.10 or newer"
 
 
 def _index(raw: _RawManifest, kind: str) -> Manifest:
     # Reject a document that could be read as either an image or an index (CVE-2021-41190).
     if raw.config is not None or raw.layers is not None:
-        raise ValueError("invalid manifest: an index has no config and no layers")
+        raise ValueError("invalid manifest: an index must not have a config or layers")
     return Manifest(
         media_type=kind,
         manifests=_deduplicate(raw.manifests or ()),
@@ -138,7 +138,7 @@ def _index(raw: _RawManifest, kind: str) -> Manifest:
 
 def _image(raw: _RawManifest, kind: str) -> Manifest:
     if raw.manifests is not None:
-        raise ValueError("invalid manifest: an image has no list of manifests")
+        raise ValueError("invalid manifest: an image must not have a list of manifests")
     if raw.config is None:
         raise ValueError("invalid manifest: an image needs a config")
     return Manifest(
@@ -155,7 +155,7 @@ def _subject(raw: _RawManifest) -> str:
     if raw.subject is None:
         return ""
     if not BLOB_DIGEST.fullmatch(raw.subject.digest):
-        raise ValueError(f"invalid digest of the subject: {raw.subject.digest[:100]!r}")
+        raise ValueError(f"invalid subject digest: {raw.subject.digest[:100]!r}")
     return raw.subject.digest
 
 
@@ -176,7 +176,7 @@ def _deduplicate(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
                 f"{by_digest[descriptor.digest].size} and {descriptor.size}"
             )
     if len(by_digest) > BLOBS_MAX:
-        raise ValueError(f"an image has at most {BLOBS_MAX} blobs, not {len(by_digest)}")
+        raise ValueError(f"the image has {len(by_digest)} blobs; the limit is {BLOBS_MAX}")
     return tuple(by_digest.values())
 
 

@@ -94,17 +94,17 @@ def mismatch(platforms: Iterable[str], wanted: str, processor: Processor) -> str
     """Return the reason why a node cannot run an image, or "" if it can.
 
     `platforms` lists the image's platforms, and is empty if they are unknown. `wanted` is the
-    platform that the job asks for, if any. Emulation is slow, so it is used only on request.
+    platform that the job requires, if any. Emulation is slow, so it is used only on request.
     """
     offered = sorted({normalized(one) for one in platforms})
     subject = f"the image is for {listed(offered, PLATFORMS_SHOWN)}" if offered else ""
     if wanted:
         if offered and not any(runs_on(one, wanted) for one in offered):
-            return f"{subject}, but the job asks for {normalized(wanted)}"
+            return f"{subject}, but the job requires {normalized(wanted)}"
         if processor.can_run(wanted, may_emulate=True):
             return ""
         return (
-            f"the job asks for {normalized(wanted)}, but the node is {processor.native} and has no "
+            f"the job requires {normalized(wanted)}, but the node is {processor.native} and has no "
             "emulator for it"
         )
     if not offered or any(map(processor.can_run, offered)):

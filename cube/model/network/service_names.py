@@ -12,7 +12,7 @@ from cube.model.units import whole_number
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 NAME = re.compile(rf"({_LABEL}\.)?{_LABEL}\.{_LABEL}")  # [JOB.]GROUP.PORT
-NAME_ACCEPTED = 'write "GROUP.PORT", or "JOB.GROUP.PORT" for another job\'s'
+NAME_ACCEPTED = 'write "GROUP.PORT", or "JOB.GROUP.PORT" for a port of another job'
 
 
 class NoAddress(msgspec.Struct, frozen=True):
@@ -64,7 +64,7 @@ def service_in(spec: JobSpec, group_name: str, port_name: str) -> NamedPort | No
         if service_number := group.ports[port].service_number:
             return NamedPort(spec.name, name, group, port, service_number)
         return NoAddress(
-            f"port {port} of {spec.name}.{name} has no number that holds: give it a target"
+            f"port {port} of {spec.name}.{name} has no target, so its number is not fixed"
         )
     number = whole_number(port_name) or 0
     if 0 < number <= PORT_MAX and group.driver is not DriverName.PROCESS:

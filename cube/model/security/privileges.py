@@ -213,7 +213,7 @@ def account_range(text: str) -> tuple[int, int]:
     if not ACCOUNT_MIN <= low <= high <= ID_MAX:
         raise ValueError(f"must be within {ACCOUNT_MIN}-{ID_MAX}")
     if low <= NOBODY_UID <= high:
-        raise ValueError(f"must not have {NOBODY_UID} in it, which is nobody")
+        raise ValueError(f"must not include {NOBODY_UID} (the user nobody)")
     return low, high
 
 
@@ -272,7 +272,7 @@ def denial_message(privileges: Sequence[str], driver: str = "docker") -> str:
         privilege.removeprefix(AS_USER) for privilege in privileges if privilege.startswith(AS_USER)
     ]
     if users:
-        return f"lets no task run as {', '.join(users)}: its operator can set {key} = [{quoted}]"
+        return f"does not allow tasks to run as {', '.join(users)}: its operator can set {key} = [{quoted}]"
     return f"does not allow {', '.join(privileges)}: its operator can set {key} = [{quoted}]"
 
 

@@ -209,9 +209,11 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def __post_init__(self) -> None:
         keys = (*self.cluster_keys, *self.gossip_keys)
         if not self.gossip_keys or len(self.gossip_keys) > GOSSIP_KEYS_MAX:
-            raise ValueError(f"one to {GOSSIP_KEYS_MAX} gossip keys, not {len(self.gossip_keys)}")
+            raise ValueError(
+                f"expected 1 to {GOSSIP_KEYS_MAX} gossip keys, got {len(self.gossip_keys)}"
+            )
         if any(len(key) != KEY_BYTES for key in keys):
-            raise ValueError(f"a key that has not {KEY_BYTES} bytes")
+            raise ValueError(f"a key must be {KEY_BYTES} bytes long")
 
 
 class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -310,9 +312,9 @@ def parse_join_token(text: str) -> JoinToken:
     if match is not None:
         return JoinToken(match[1], bytes.fromhex(match[2]))
     if text.startswith("cube_"):
-        raise ValueError("this is an API token; `cube cluster join-token` makes a join token")
+        raise ValueError("this is an API token; create a join token with `cube cluster join-token`")
     if re.match(r"CUBE-(?!1-)\d+-", text):
-        raise ValueError("this join token is of another version of Cube")
+        raise ValueError("this join token is from another version of Cube")
     if text.startswith("CUBE-1-"):
         length = len("CUBE-1-") + 2 * HASH_BYTES + 1 + 2 * JOIN_SECRET_BYTES
         problem = (
@@ -320,8 +322,8 @@ def parse_join_token(text: str) -> JoinToken:
             if len(text) != length
             else ("only 0-9, a-f and - may follow CUBE-1-")
         )
-        raise ValueError(f"this join token is damaged: {problem}; copy the whole of it again")
-    raise ValueError("a join token begins with CUBE-1-; `cube cluster join-token` makes one")
+        raise ValueError(f"this join token is damaged: {problem}; copy the whole token again")
+    raise ValueError("a join token begins with CUBE-1-; create one with `cube cluster join-token`")
 
 
 def format_api_token(token: ApiToken) -> str:
@@ -332,7 +334,7 @@ def parse_api_token(text: str) -> ApiToken:
     """Parse an API token, or raise ValueError with a message that omits the token."""
     match = _API_TOKEN.fullmatch(text)
     if match is None:
-        raise ValueError("an API token is cube_, 8 hex digits, _, 64 hex digits")
+        raise ValueError("an API token has the form cube_<8 hex digits>_<64 hex digits>")
     return ApiToken(match[1], bytes.fromhex(match[2]))
 
 
@@ -345,7 +347,7 @@ def parse_node_uri(text: str) -> CertificateIdentity:
     """Parse a node's URI into its identity, or raise ValueError."""
     match = _NODE_URI.fullmatch(text)
     if match is None:
-        raise ValueError("no name of a Cube node")
+        raise ValueError("not the name of a Cube node")
     return CertificateIdentity(ClusterId(match[1]), NodeRole(match[2]), NodeId(match[3]))
 
 

@@ -77,7 +77,7 @@ def abandoned_data(
                 if path.startswith(f"{target}/")
             ]
         elif all(mount.source != volume for mount in group.mounts):
-            hint = "" if group.disposable else "; to keep it, mount the volume of that name there"
+            hint = "" if group.disposable else "; to keep it, mount that volume at the same path"
             found.append(f"{keeps}, and would start without that data{hint}")
     return found
 

@@ -135,7 +135,7 @@ def parse_listing(data: bytes, stored: Iterable[Blob]) -> Listing:
     if len(raw.entries) > ENTRIES_MAX or len(raw.packs) > BLOBS_MAX or raw.size_bytes > BYTES_MAX:
         raise ValueError("it is too large")
     if not set(raw.packs) <= set(stored):
-        raise ValueError("it names a blob that is not part of it")
+        raise ValueError("it refers to a blob that it does not contain")
     if sum(entry.size_bytes for entry in raw.entries) != raw.size_bytes or raw.mode & ~0o777:
         raise ValueError("its size or mode is wrong")
     entries = tuple(

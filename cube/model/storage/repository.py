@@ -141,7 +141,7 @@ def parse_credentials(value: bytes) -> dict[str, str]:
             raise ValueError(f"line {number} is not KEY=VALUE, as in AWS_ACCESS_KEY_ID=abc")
         if not is_credential_key(key):
             raise ValueError(
-                f"line {number} sets {key[:60]}, which is not a login for one of restic's backends"
+                f"line {number} sets {key[:60]}, which is not a credential for any restic backend"
             )
         is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
         credentials[key] = _checked(key, text[1:-1] if is_quoted else text)
@@ -152,7 +152,7 @@ def _checked(key: str, value: str) -> str:
     """Return a credential in the form that restic or ssh expects. Raise ValueError if invalid."""
     if key == "SSH_HOST_KEY":
         if (match := _HOST_KEY.fullmatch(value)) is None:
-            raise ValueError(f"{key} must be a line that ssh-keyscan prints")
+            raise ValueError(f"{key} must be a line of ssh-keyscan output")
         return match[1]
     if key == "SSH_PRIVATE_KEY":
         with contextlib.suppress(ValueError):
@@ -183,7 +183,7 @@ def restic_environment(address: str, password: bytes, credentials: bytes) -> dic
     """
     variables = parse_credentials(credentials)
     if missing := [key for key in _required_keys(address) if key not in variables]:
-        raise ValueError(f"the credentials lack {' and '.join(missing)}")
+        raise ValueError(f"the credentials are missing {' and '.join(missing)}")
     rest = _REST.fullmatch(address)
     if rest is not None and "RESTIC_REST_USERNAME" in variables:
         # Before version 0.16.1, restic reads this login only from the address.
@@ -203,4 +203,4 @@ def _text(value: bytes) -> str:
     try:
         return value.decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise ValueError("must be text in UTF-8") from None
+        raise ValueError("must be UTF-8 text") from None

@@ -31,7 +31,7 @@ from cube.scheduler.why.group import LAST, GroupView, failure_text, task_count
 from cube.scheduler.why.volumes import restore_hints
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
-KEPT_ROOM = "its free room is kept for the failover of a volume with max_loss"
+KEPT_ROOM = "its free capacity is reserved for the failover of a volume with max_loss"
 
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
@@ -178,7 +178,7 @@ def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
         return
     explained = on_each_node(view)
     slots = (max(view.slots, default=-1) + 1,)
-    summary = f"{view.name} runs on every node that suits it, and none does: {tally(explained)}"
+    summary = f"{view.name} runs on every suitable node, but there are none: {tally(explained)}"
     hints = _platform_hints(view, explained)
     yield view.make(slots, ExplanationKind.UNPLACED, summary, nodes=explained, hints=hints)
 
@@ -227,7 +227,10 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
         case WaitCause.IMPORT:
             summary = f"{count} {are} waiting: volume {detail} is being imported"
         case WaitCause.VOLUME:
-            kind, hints = ExplanationKind.UNPLACED, ("mount only volumes that are on one node",)
+            kind, hints = (
+                ExplanationKind.UNPLACED,
+                ("mount only volumes that are on the same node",),
+            )
             summary = f"{count} cannot be placed: {detail}"
         case WaitCause.VOLUME_LOST:
             yield _lost_volumes(view, slots)
@@ -287,7 +290,7 @@ def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
     deployment = view.job.deployment
     count, are = task_count(slots), "is" if len(slots) == 1 else "are"
     name = deployment_id(view.job.name, view.job.version)
-    summary = f"{count} {are} waiting for a turn in the rollout of {name}"
+    summary = f"{count} {are} queued in the rollout of {name}"
     hints: tuple[str, ...] = ()
     if deployment is not None and deployment.holds:
         summary = f"{count} {are} waiting: {name} is {deployment.status.value}"
@@ -418,13 +421,13 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
         case StopReason.VOLUME_FAILED_OVER:
             return "its volume has failed over"
         case StopReason.NOT_ELIGIBLE:
-            return "its node no longer fits"
+            return "its node is no longer suitable"
         case StopReason.GROUP_REMOVED:
             return "its group was removed"
         case StopReason.DUPLICATE | StopReason.REPLACED:
             return "another task holds its slot"
         case StopReason.LOST | StopReason.FAILED | StopReason.REJECTED:
-            return f"replaced after a task that was {reason.value}"
+            return f"the previous task was marked as {reason.value}"
         case StopReason.PREEMPTED | StopReason.OTHER:
             return text
         case StopReason.NONE:

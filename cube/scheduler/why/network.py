@@ -56,7 +56,7 @@ def _ports(
             node_names = ", ".join(node for node, _ in taken)
             users = "".join(dict.fromkeys(user for _, user in taken))
             summary = (
-                f"port {port.publish} does not lead to {name} on {node_names}: another program uses it "
+                f"port {port.publish} does not reach {name} on {node_names}: another program uses it "
                 f"there{users}"
             )
             hint = f"stop that program on {node_names}, or publish another port"
@@ -84,7 +84,7 @@ def _unresolvable_names(
             if other_name in (at, *spec.aliases) and own_networks.isdisjoint(other_networks):
                 network = sorted(other_networks)[0]
                 summary = (
-                    f"{name} does not find {other_name}.{other.name}: they have no common network"
+                    f"{name} cannot resolve {other_name}.{other.name}: they have no common network"
                 )
                 quoted_networks = ", ".join(
                     f'"{network_name}"' for network_name in (*sorted(own_networks), network)
@@ -106,7 +106,7 @@ def _outside_network(
         if node is not None and not in_mesh(state.settings, node):
             reason = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
             summary = (
-                f"{name} on {node.name} is not reached by name: "
+                f"{name} on {node.name} is not reachable by name: "
                 f"the node is not in the network{reason}"
             )
             yield _explanation(job, name, summary, f"cube node show {node.name}")
@@ -130,7 +130,7 @@ def _older_than_network(
             continue
         if group.driver is DriverName.DOCKER and not group.docker.network_mode:
             summary = (
-                f"{task.name} started before {node.name} had its network, and has no address in it"
+                f"{task.name} started before {node.name} joined the network, so it has no address"
             )
             yield _explanation(job, name, summary, f"cube restart {job.name}")
             return

@@ -80,7 +80,7 @@ def silent_drivers(state: ClusterState) -> list[str]:
     ]
     if len(unresponsive) > NAMED_MAX:
         warnings.append(
-            f"likewise on {plural(len(unresponsive) - NAMED_MAX, 'more node')}: cube node ls"
+            f"the same applies to {plural(len(unresponsive) - NAMED_MAX, 'more node')}; see cube node ls"
         )
     return warnings
 

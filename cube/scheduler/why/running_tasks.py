@@ -9,6 +9,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.memory import describe_oom_kills
+from cube.model.diagnostics.wording import reworded
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
@@ -152,7 +153,7 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
         yield view.make(
             sorted(slots),
             ExplanationKind.UNPLACED if is_stuck else ExplanationKind.WAITING,
-            f"{task_count(slots)} {verb_forms[len(slots) > 1]} {name}, which no longer fits: "
+            f"{task_count(slots)} {verb_forms[len(slots) > 1]} {name}, which is no longer suitable: "
             f"{obstacle.message}{after}",
             reasons=[obstacle],
             nodes=empty_slots.on_each_node(view) if is_stuck else (),
@@ -227,7 +228,7 @@ def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     runs = "runs" if len(held) == 1 else "run"
     name = "" if deployment is None else deployment_id(view.job.name, deployment.version)
     if deployment is not None and deployment.holds:
-        message = f": {deployment.message}" if deployment.message else ""
+        message = f": {reworded(deployment.message)}" if deployment.message else ""
         hints = [f"cube deployment fail {name}"]
         if deployment.status is DeploymentStatus.PAUSED:
             hints.insert(0, f"cube deployment resume {name}")
@@ -291,8 +292,8 @@ def _hints(name: str, group: GroupSpec | None, limit_bytes: int) -> tuple[str, .
     if not limit_bytes:
         reserved = exact_size(group.resources.expected.memory_bytes)
         return (
-            f'in the job file, set {path}.memory to what it needs (now "{reserved}"): '
-            "it then gets a node that has as much",
+            f'in the job file, set {path}.memory to what it needs (now "{reserved}"), '
+            "so that it is placed on a node with enough memory",
         )
     # a newer version with a different limit is being rolled out
     if group.memory_max_bytes != limit_bytes:

@@ -30,7 +30,7 @@ _BLOCKERS = {
     Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
     Blocker.NOT_NEEDED: "no task needs the volume",
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
-    Blocker.UNACKNOWLEDGED: "an earlier failover is not acknowledged (cube volume ack {name})",
+    Blocker.UNACKNOWLEDGED: "an earlier failover has not been acknowledged (cube volume ack {name})",
     Blocker.TOO_OLD: "the copy is more than max_loss ({max_loss}) behind",
     Blocker.SHUT_DOWN: "the host was shut down on purpose, and has writes that the copy lacks",
     Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
@@ -65,7 +65,7 @@ def describe_outlook(
     elif operation is None:
         parts.append(_describe_automatic(state, watched, now_ms))
     elif operation.step is OperationStep.COPYING and not copy.in_sync:
-        parts.append(f"a failover has begun, and waits until the tasks on {home} have stopped")
+        parts.append(f"a failover has begun and is waiting for the tasks on {home} to stop")
     else:
         parts.append(f"a failover to {holder} is finishing")
     return "; ".join(parts)
@@ -89,13 +89,13 @@ def running_failover(state: ClusterState, watched: WatchedSet) -> VolumeOperatio
 def _describe_automatic(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
     outlook = failover_outlook(state, watched.volume_set, now_ms)
     if outlook.blocker is None:
-        return f"Cube fails over by itself at about {format_time(outlook.at_ms)}"
+        return f"Cube will fail over automatically at about {format_time(outlook.at_ms)}"
     why = _BLOCKERS[outlook.blocker].format(
         detail=outlook.detail,
         max_loss=format_duration(watched.options.max_loss_ms),
         name=watched.reference(state),
     )
-    return f"Cube does not fail over by itself, because {why}"
+    return f"Cube will not fail over automatically, because {why}"
 
 
 def failover_hint(state: ClusterState, watched: WatchedSet) -> tuple[str, str]:
@@ -112,7 +112,7 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> tuple[str, str]:
     if is_last_copy(state, watched.volume_set.node_id, watched.copy):
         return f"cube volume failover {reference}", "loses nothing, as the host sent a last copy"
     since = format_time(watched.copy.at_ms)
-    return f"cube volume failover {reference}", f"gives up all writes after {since}"
+    return f"cube volume failover {reference}", f"loses all writes after {since}"
 
 
 def standby_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> str:
@@ -127,7 +127,7 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
     target = state.nodes[standby.target]
     if standby.image_differs:
         why, remedy = describe_other_image(state, standby)
-        return f"the volume does not fail over by itself, because {why}; {remedy}"
+        return f"the volume will not fail over automatically, because {why}; {remedy}"
     if image := standby.missing_image:
         return (
             f"the volume cannot fail over, because {target.name} cannot get the image {image}; "
@@ -148,8 +148,8 @@ def describe_other_image(state: ClusterState, standby: Standby) -> tuple[str, st
     """Say that the standby's node has another image than the home, and what to do about it."""
     home, target = state.name_of_node(standby.source), state.name_of_node(standby.target)
     return (
-        f"the image {standby.missing_image} on {target} differs from that on {home}",
-        f"run docker rmi {standby.missing_image} on {target}, and Cube copies it from {home}",
+        f"the image {standby.missing_image} on {target} differs from the one on {home}",
+        f"run docker rmi {standby.missing_image} on {target}; Cube then copies the image from {home}",
     )
 
 
@@ -162,7 +162,7 @@ def reopening_commands(node: Node) -> list[str]:
 def _home_status(state: ClusterState, watched: WatchedSet) -> str:
     node_id = watched.volume_set.node_id
     if node_id not in state.nodes:
-        return "is removed"
+        return "has been removed"
     return "is down" if is_gone(state, node_id) else "has lost its Docker Engine"
 
 

@@ -146,10 +146,10 @@ class _Search:
             description = f"repair the {name} driver on {node.name}"
             if info is None:
                 description = (
-                    f'in the agent\'s configuration of {node.name}: [drivers.{name}] enabled = "on"'
+                    f'in the agent configuration of {node.name}: [drivers.{name}] enabled = "on"'
                 )
             if info is not None and info.attributes.get(DISK_FACT) == DISK_SHORT:
-                description = f"make room on the disk of {node.name}"
+                description = f"free disk space on {node.name}"
             yield Remedy(_facts(node, drivers=drivers), description, (REPAIR, 0))
 
     def permissions(self) -> Iterator[Remedy]:
@@ -164,7 +164,7 @@ class _Search:
             key, listed = allow_setting(
                 [w for w in permissions if w.startswith(AS_USER) is is_user], name
             )
-            description = f"in the agent's configuration of {node.name}: {key} = [{listed}]"
+            description = f"in the agent configuration of {node.name}: {key} = [{listed}]"
             yield Remedy(body, description, (REPAIR, 0))
 
     # Changes to the job file

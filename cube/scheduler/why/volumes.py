@@ -100,9 +100,9 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
     chosen = f"{name}@{node}" if is_ambiguous else name
     backup = state.storage.data_of(volume.node_id, name).backup
     if backup is None:
-        return f"cube volume history {chosen}    no backup of it is known; this asks the repository"
+        return f"cube volume history {chosen}    no backup is known; this checks the repository"
     age = format_duration(max(1000, view.now_ms - backup.at_ms))
-    hint = f"cube volume restore {chosen}    gives up all writes since its backup"
+    hint = f"cube volume restore {chosen}    loses all writes since its backup"
     if (
         volume.lost_with
     ):  # a restored cluster does not know of backups that are newer than its state

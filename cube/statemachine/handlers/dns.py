@@ -72,7 +72,7 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
         added |= set(after.kept).difference(before.kept)
         removed |= set(before.kept).difference(after.kept) if after.kept else set()
     if len(names) > DNS_NAMES_MAX:
-        return Rejected(RejectReason.LIMIT, f"{DNS_NAMES_MAX} DNS names are the limit")
+        return Rejected(RejectReason.LIMIT, f"too many DNS names; the limit is {DNS_NAMES_MAX}")
     draft.dns_names = dict(sorted(names.items()))
     left = {record for one in names.values() for record in one.kept}
     for node in draft.every_node():
@@ -89,7 +89,7 @@ def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
 def _announce(draft: Draft, name: str, before: DnsName, after: DnsName) -> None:
     if before.kept != after.kept:
         values = ", ".join(record.value for record in after.kept)
-        announce(draft, "dns_changed", name, f"leads to {values}" if values else "removed")
+        announce(draft, "dns_changed", name, f"points to {values}" if values else "removed")
 
 
 def _expiry_ms(draft: Draft) -> int:

@@ -154,7 +154,7 @@ def rejection_reason(
     # spelling of the issuer's name, and an open connection may predate the replacement.
     if replaced and (any(map(is_issued_by, replaced)) or not any(map(is_issued_by, trusted_cas()))):
         return (
-            f"node {node_id} is not registered, and its certificate is of a CA that was replaced; start "
+            f"node {node_id} is not registered, and its certificate is from a CA that was replaced; start "
             "it with an empty data directory and a new join token"
         )
     return ""

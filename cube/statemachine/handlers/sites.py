@@ -54,7 +54,7 @@ def dashboard_refusal(draft: Draft, host: str) -> Rejected | None:
     is_new = host and host != draft.settings.ingress.dashboard_site
     if not is_new or (owner := _owner(draft, host)) is None:
         return None
-    problem = f"dashboard_site: {host} leads to job {owner.name} already; choose another name"
+    problem = f"dashboard_site: {host} is already used by job {owner.name}; choose another name"
     return Rejected(RejectReason.REFUSED, problem)
 
 

@@ -161,7 +161,7 @@ def _start_task(draft: Draft, standby: Standby, stream: Stream, body: StartStand
     if body.previous != stream.task_id or draft.task(body.task_id) is not None:
         return _OUTDATED
     if node is None or node.status is not NodeStatus.READY or node.drain_deadline_ms is not None:
-        return Rejected(RejectReason.REFUSED, "the standby's node takes no tasks")
+        return Rejected(RejectReason.REFUSED, "the standby's node is not accepting tasks")
     if database is None or volume_set is None or not volume_set.slots:
         return Rejected(RejectReason.REFUSED, "the standby has no database yet")
     job_id, group, slot = max(

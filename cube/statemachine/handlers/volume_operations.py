@@ -253,7 +253,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
         return f"the volumes {', '.join(volume_set.named_volumes)} must be handled together"
     missing = state.storage.missing(request.source, request.names)
     if missing and request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
-        return f"the data of volume {missing[0]} is missing; `cube status` says what to do"
+        return f"the data of volume {missing[0]} is missing; see `cube status`"
     if request.kind is OperationKind.BACKUP:
         return READ_ONLY if state.settings.volumes.is_read_only else ""
     if _relocates(request) and is_tied_to_node(state, volume_set):

@@ -51,7 +51,7 @@ def test_running_cron_job_continues_when_the_leader_dies(
     assert cluster.cube_json("job", "trigger", "nightly", at=at)["run"] == 1
     [before] = cluster.serving("nightly", 1, at=at)
     refused = cluster.cube("job", "trigger", "nightly", at=at, code=5)
-    assert "run 1 has not ended" in refused.stderr
+    assert "run 1 is still active" in refused.stderr
     victim.kill()
     flag.touch()
 

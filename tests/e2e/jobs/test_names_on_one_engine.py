@@ -122,7 +122,7 @@ def test_only_one_replica_binds_published_port_when_nodes_share_a_docker_engine(
     for number in range(2):
         file.write_text(PUBLISHING.format(number=number, port=port))
         done = cluster.cube("run", str(file))
-        assert f"port {port} leads to one of the 2 tasks" in done.stderr
+        assert f"port {port} reaches only one of the 2 tasks" in done.stderr
         hosts = [task["ports"]["http"]["host"] for task in cluster.serving("pub", 2)]
         assert hosts.count(port) == 1
         assert wait_for_response(f"http://127.0.0.1:{port}/hostname")

@@ -222,7 +222,7 @@ def test_join_token_enforces_its_use_limit_and_lifetime(secure: TestCluster) -> 
     for through in (first, second):
         late = secure.start(secure.add("late"), through)
         assert wait_for_exit(late) == 1
-        assert "was used by another node" in late.log.read_text()
+        assert "already been used by another node" in late.log.read_text()
     listed = secure.cube("cluster", "join-token", "ls").stdout
     assert re.search(r"used up .* 1/1 .* for n3", listed)
     assert "joined with join token" in secure.cube("events", "--topic", "node").stdout

@@ -28,7 +28,7 @@ from tests.support.servers.receivers import Inbox, webhook
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 HOST, ADDRESS = f"shop.{ZONE}", "10.99.0.100"
 MANUAL_HOST = "manual.example.org"  # its records lead to all hosts, and Cube does not keep them
-DEAD_NAME = f"{MANUAL_HOST} leads to a node that is down"
+DEAD_NAME = f"{MANUAL_HOST} points to a node that is down"
 PORT, TTL_S = 8080, 2
 
 JOB = f"""

@@ -448,7 +448,7 @@ def test_drained_node_is_reported_and_fails_its_health_check_but_keeps_serving(s
     cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1h", "n2")
     try:
         wait_for_check(ok, (503, "this node is out of service"))
-        problem = f"{drained.host} leads to a node that is out of service: n2"
+        problem = f"{drained.host} points to a node that is out of service: n2"
         cluster.wait_for("it is reported", lambda: problem in cluster.cube("status"))
         cluster.cube("node", "drain", "--detach", "--yes", "--deadline", "1s", "n2")
         wait_for_check(ok, (503, "this node has no healthy proxy"))

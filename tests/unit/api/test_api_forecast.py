@@ -101,7 +101,7 @@ async def test_without_a_quorum_the_jobs_of_dead_hosts_are_down_already(
         api.cluster.leader = None
         _, out, err = await cube(api, "plan", "lose", *node)
     assert [line for line in out if line.startswith("if ")] == ["if n1 dies:"], err
-    assert sum("it is down already" in line for line in out) == 2, out
+    assert sum("it is already down" in line for line in out) == 2, out
 
 
 async def test_slow_forecast_of_a_large_cluster_goes_on_after_the_request(

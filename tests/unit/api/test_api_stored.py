@@ -98,7 +98,7 @@ async def test_job_plan_lists_secrets_that_have_a_newer_version(api: Served) -> 
 async def test_job_that_references_a_missing_secret_is_rejected(api: Served) -> None:
     status, problem = await call(api, "POST", "/v1/jobs", json=JOB)
     assert (status, problem["code"]) == (409, "refused")
-    assert "there is no secret db; `cube secret set db` makes it" in problem["detail"]
+    assert "there is no secret db; create it with `cube secret set db`" in problem["detail"]
 
 
 async def test_secret_value_in_json_can_be_text_or_base64(api: Served) -> None:

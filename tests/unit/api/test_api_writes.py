@@ -449,7 +449,7 @@ async def test_missing_dependency_gives_a_warning_and_dependency_cycle_is_reject
         ]
         problem = await submit(api, 409, template % (b"b", b"a"))
         assert problem["code"] == "refused"
-        assert problem["detail"] == "depends_on would be a cycle: b/g → a/g → b/g"
+        assert problem["detail"] == "depends_on would create a cycle: b/g → a/g → b/g"
         assert api.world.state.job_named("b") is None
 
 

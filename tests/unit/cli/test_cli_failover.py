@@ -104,14 +104,14 @@ def test_every_blocker_has_a_text() -> None:
 
 def test_status_names_the_cause_of_each_standby_problem() -> None:
     world = shop()
-    assert "no host other than that of n2 can run its tasks" in warning(world)
+    assert "only the host of n2 can run its tasks" in warning(world)
     id_ = assign_standby(world, "n2", "n1").id
     assert warning(world, 180_000) == ""
     assert "there is no copy yet" in warning(world, 180_001)
     record_round(world, id_)
     assert warning(world, 170_000) == ""
     assert finding(world, FindingCode.STANDBY_BEHIND) is None
-    assert "n1 has not finished a round in time" in warning(world, 180_000)
+    assert "n1 did not finish updating the copy in time" in warning(world, 180_000)
     record_round(world, id_, VolumeFailure(FailureCode.FREEZE_TOO_LONG, "30000"))
     behind = finding(world, FindingCode.STANDBY_BEHIND)
     assert behind is not None
@@ -132,8 +132,8 @@ def test_status_warns_when_the_copy_is_too_old_for_an_automatic_failover() -> No
 @pytest.mark.parametrize(
     ("max_loss_ms", "down_after_ms", "outlook"),
     [
-        (0, 0, "does not fail over by itself, because max_loss is not set"),
-        (90_000, 0, "Cube fails over by itself at about"),
+        (0, 0, "will not fail over automatically, because max_loss is not set"),
+        (90_000, 0, "Cube will fail over automatically at about"),
         (90_000, 200_000, "because the copy is more than max_loss (1m30s) behind"),
     ],
 )
@@ -152,7 +152,7 @@ async def test_every_view_of_a_lost_node_names_the_same_second(
     async with served(world) as api:
         listed = (await cube(api, "volume ls")).err
     for text in (warning(world), why, repr(describe(possible)), listed):
-        assert f"good until {second}" in text
+        assert f"current as of {second}" in text
         assert "if n2 comes back first, nothing is lost" in text
         assert "cube volume failover data" in text
         assert outlook in text
@@ -492,7 +492,7 @@ async def test_job_status_shows_the_standby_and_failover_warnings_of_that_job(ap
     second = copy_to_n1(world)
     assert "! " not in await status()
     mark(world, "n2")
-    assert f"good until {second}" in await status()
+    assert f"current as of {second}" in await status()
     fail_over(world)
     assert "cube volume ack data" in await status()
     assert "! " not in await status("blog")

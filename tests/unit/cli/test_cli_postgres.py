@@ -181,7 +181,7 @@ def test_plan_names_the_volumes_that_do_not_fail_over_with_the_database() -> Non
         for name in ("data", "uploads")
     }
     (line,) = warnings(assigned().state, job("shop", groups, volumes={"data": POSTGRES}))
-    assert "only the database fails over by itself, and not uploads;" in line
+    assert "only the database fails over automatically, not uploads;" in line
 
 
 @pytest.mark.parametrize(

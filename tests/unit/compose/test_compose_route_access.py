@@ -85,7 +85,7 @@ def test_users_in_a_file_that_is_sent_to_the_api_close_the_route() -> None:
 @pytest.mark.parametrize(
     ("web", "why"),
     [
-        (using(f"basicauth.users={in_label(BOB, MD5)}"), "user 2 has no bcrypt hash, which `htpasswd -nB"),
+        (using(f"basicauth.users={in_label(BOB, MD5)}"), "user 2 has no bcrypt hash; create one"),
         (using(f"basicauth.users={ANN}"), "escape each $ as $$"),
         (using("basicauth.users=${UNSET}"), "0 users"),
         (using("basicauth.realm=Staff"), "0 users"),

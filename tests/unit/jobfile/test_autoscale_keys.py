@@ -67,7 +67,7 @@ def test_default_reservation_and_unreachable_target_cause_warnings() -> None:
     assert "the target is 0.07 cores" in warnings(parsed())[0]
     assert warnings(parsed(resources={"cpu": 0.5})) == []
     limited = parsed(resources={"cpu": 0.5, "cpu_max": 0.5}, autoscale=POLICY | {"cpu": 1})
-    assert "no task is ever added" in warnings(limited)[0]
+    assert "can never scale up" in warnings(limited)[0]
 
 
 def test_x_cube_autoscale_wins_over_replicas() -> None:

@@ -238,7 +238,7 @@ def test_dry_run_reports_which_limit_cut_the_simulation_short(
     assert "4 steps" in plan(cluster, web(9, command=("two",))).cut
     monkeypatch.undo()
     monkeypatch.setattr(simulation, "TASKS_EXAMINED_MAX", 50)
-    assert "takes too long" in plan(cluster, web(9, command=("two",))).cut
+    assert "take too long" in plan(cluster, web(9, command=("two",))).cut
     monkeypatch.undo()
     monkeypatch.setattr(simulation, "TASKS_MAX", 5)
     result = plan(cluster, web(20))

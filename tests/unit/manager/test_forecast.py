@@ -245,7 +245,7 @@ def fill(cluster: StandbyCluster) -> None:
         ({"target": ""}, None, "has no standby yet"),
         ({"target": ""}, lambda cluster: cluster.assign_standby("b"), "has no copy yet"),
         ({"target": ""}, cordon, "cube node uncordon b"),
-        ({}, build_another_image, "the image db on b differs from that on a"),
+        ({}, build_another_image, "the image db on b differs from the one on a"),
         ({}, wait, "more than max_loss behind"),
         ({}, fill, "cannot fail over to b: not enough CPU on b"),
         ({}, lambda cluster: cluster.down("b"), "b is not ready"),
@@ -325,7 +325,7 @@ def test_job_that_is_down_already_stays_down_whichever_host_dies(changes: dict[s
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(1, **changes))
     cluster.settle()
-    assert {fate(cluster, node=name).reason for name in "abc"} == {"it is down already"}
+    assert {fate(cluster, node=name).reason for name in "abc"} == {"it is already down"}
 
 
 @pytest.mark.parametrize("state", ["preparing", "starting"])

@@ -58,10 +58,10 @@ def test_why_command_suggests_how_to_make_an_unavailable_node_accept_tasks() -> 
     assert suggestions_for(cluster)[0] == "repair the process driver on n"
     full = DriverInfo("process", False, "less than 1 GiB is free", {DISK_FACT: DISK_SHORT})
     cluster.do(c.RegisterNode(facts("n", drivers={"process": full})))
-    assert suggestions_for(cluster)[0] == "make room on the disk of n"
+    assert suggestions_for(cluster)[0] == "free disk space on n"
     cluster.do(c.RegisterNode(facts("n", drivers={})))
     assert suggestions_for(cluster)[0] == (
-        'in the agent\'s configuration of n: [drivers.process] enabled = "on"'
+        'in the agent configuration of n: [drivers.process] enabled = "on"'
     )
 
 
@@ -223,7 +223,7 @@ def test_why_command_suggests_adding_a_node_or_enabling_a_missing_driver() -> No
     cluster.do(c.RegisterNode(facts("n", drivers={"process": DriverInfo("process", True)})))
     cluster.submit(job("shop", one(driver=DriverName.DOCKER, image="busybox", command=())))
     assert suggestions_for(cluster, "shop")[0] == (
-        'in the agent\'s configuration of n: [drivers.docker] enabled = "on"'
+        'in the agent configuration of n: [drivers.docker] enabled = "on"'
     )
 
 
@@ -234,7 +234,7 @@ def test_why_command_suggests_allowing_a_docker_option_that_no_node_allows() -> 
     docker = {"driver": DriverName.DOCKER, "image": "busybox", "command": ()}
     cluster.submit(job("shop", one(**docker, docker=DockerOptions(privileged=True))))
     assert suggestions_for(cluster, "shop")[0] == (
-        'in the agent\'s configuration of n: [drivers.docker] allow = ["bind", "privileged"]'
+        'in the agent configuration of n: [drivers.docker] allow = ["bind", "privileged"]'
     )
 
 
@@ -246,7 +246,7 @@ def test_why_command_suggests_allowing_a_user_that_no_node_allows() -> None:
     [found] = why(cluster.state, cluster.now_ms, "web")
     assert "alice" in str(found.nodes) and "[drivers.process] users" in str(found.nodes)
     assert found.suggestions[0] == (
-        'in the agent\'s configuration of n: [drivers.process] users = ["alice", "nobody"]'
+        'in the agent configuration of n: [drivers.process] users = ["alice", "nobody"]'
     )
 
 

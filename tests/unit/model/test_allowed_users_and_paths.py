@@ -51,7 +51,7 @@ def test_process_user_must_be_allowed_by_the_node(
 
 def test_disallowed_user_error_names_the_account_and_the_config_key() -> None:
     assert denial_message(("user:alice",), "process") == (
-        'lets no task run as alice: its operator can set [drivers.process] users = ["alice"]'
+        'does not allow tasks to run as alice: its operator can set [drivers.process] users = ["alice"]'
     )
 
 

@@ -48,7 +48,7 @@ def test_anonymous_volume_is_named_after_its_slot_and_path(
         ({}, ""),
         ({"mounts": mount(NAME)}, ""),
         ({"mounts": mount("other", "/data2")}, ""),
-        ({"mounts": mount("other", "/data/")}, "mount the volume of that name"),
+        ({"mounts": mount("other", "/data/")}, "mount that volume at the same path"),
         ({"mounts": (MountSpec(MountType.TMPFS, "/data"),)}, "would start without that data"),
         ({"disposable": True}, "would start without that data"),
         ({"mounts": mount("other", "/data/db")}, "would hide its files in /data/db"),

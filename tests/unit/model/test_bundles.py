@@ -52,7 +52,7 @@ def file(name: str, mode: int = 0o644, size: int = 0) -> list[object]:
 def test_listing_that_could_escape_or_fill_the_disk_or_read_other_blobs_is_rejected(
     listing: object,
 ) -> None:
-    with pytest.raises(ValueError, match=r"invalid|Invalid|wrong|too large|not part"):
+    with pytest.raises(ValueError, match=r"invalid|Invalid|wrong|too large|does not contain"):
         parse_listing(json.dumps(listing).encode(), [PACK])
 
 

@@ -48,8 +48,8 @@ def test_processor_runs_its_own_and_its_32_bit_images(image: str, host: str, run
         ((ARM,), "", Processor(""), ""),
         ((ARM,), "", Processor(AMD, (ARM,)), "but the node is linux/amd64"),
         ((ARM,), ARM, Processor(AMD, (ARM,)), ""),
-        ((), ARM, Processor(AMD), "asks for linux/arm64, but the node is linux/amd64 and has no"),
-        ((AMD,), ARM, Processor(ARM), "is for linux/amd64, but the job asks for linux/arm64"),
+        ((), ARM, Processor(AMD), "requires linux/arm64, but the node is linux/amd64 and has no"),
+        ((AMD,), ARM, Processor(ARM), "is for linux/amd64, but the job requires linux/arm64"),
     ],
 )
 def test_mismatch_names_both_platforms_and_allows_emulation_only_on_request(

@@ -24,6 +24,13 @@ from cube.model.lifecycle import BRAKED
         ),
         ("nobody led when it was due", "there was no leader when it was due"),
         ("began 3m after it was due", "started 3m late"),
+        (
+            "j: 3 runs have not ended, the most there may be",
+            "j: 3 runs are still active, which is the limit",
+        ),
+        ("the cluster has 9 jobs, its limit", "the cluster has reached the limit of 9 jobs"),
+        ("takes no new tasks", "is not accepting new tasks"),
+        ("let in node a, by node n1", "admitted node a, by node n1"),
         ("check a: paused by hand", "check a: paused by hand"),
         ("exited with code 1", "exited with code 1"),
         ("", ""),

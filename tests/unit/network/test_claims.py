@@ -28,7 +28,7 @@ OTHER = "-A FORWARD -j DOCKER-FORWARD"
 
 def test_job_named_like_a_top_level_domain_gets_a_warning() -> None:
     [warning] = warnings(job("com", {"github": container()}))
-    assert "github.com leads to this job" in warning
+    assert "github.com resolves to this job" in warning
 
 
 def test_dns_port_is_not_claimed_if_a_resolver_uses_it_on_any_address() -> None:

@@ -130,7 +130,7 @@ def test_why_command_names_a_task_that_started_before_its_node_had_a_network() -
     cluster.run("shop", "db", "n2")
     cluster.do(c.RegisterNode(mesh_facts("n2")))
     [text] = why(cluster.state)
-    assert "shop.db.0 started before n2 had its network" in text
+    assert "shop.db.0 started before n2 joined the network" in text
     assert "cube restart shop" in text
 
 

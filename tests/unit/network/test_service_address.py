@@ -89,7 +89,7 @@ def test_service_resolves_to_its_host_port_without_a_mesh_only_in_a_single_host_
         ("nix.db.sql", "there is no job nix"),
         ("nix.sql", "job shop has no group nix"),
         ("db.http", "group db of job shop has no port http"),
-        ("p.http", "port http of shop.p has no number that holds: give it a target"),
+        ("p.http", "port http of shop.p has no target, so its number is not fixed"),
         ("p.80", "group p of job shop has no port 80"),
     ],
 )

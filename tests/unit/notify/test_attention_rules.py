@@ -130,4 +130,4 @@ def test_certificate_is_reported_while_its_renewal_fails_and_is_retried() -> Non
     for stage, message in ((CertificateStage.FAILED, "no"), (CertificateStage.ORDERING, "")):
         failed = SiteCertificate(name="a.org", stage=stage, message=message, failures=1)
         state = replace(cluster.state, certificates=immutables.Map({"a.org": failed}))
-        assert said(state) == [("no new certificate for a.org", "cube why web")]
+        assert said(state) == [("cannot get a new certificate for a.org", "cube why web")]

@@ -46,7 +46,8 @@ def behind_port() -> Cluster:
 
 
 @pytest.mark.parametrize(
-    ("world_of", "cause"), [(behind_kept_room, "kept for a failover"), (behind_port, "port in use")]
+    ("world_of", "cause"),
+    [(behind_kept_room, "reserved for a failover"), (behind_port, "port in use")],
 )
 async def test_application_is_told_of_a_task_that_another_job_blocks(
     world_of: Callable[[], Cluster], cause: str, monkeypatch: pytest.MonkeyPatch
@@ -89,7 +90,12 @@ async def test_nothing_is_promised_without_a_quorum(
             ran = await cube(api, words)
             text = " ".join((ran.out + ran.err).split())
             assert "quorum" in text
-            for promise in ("by itself", "are placed on", "replacements start"):
+            for promise in (
+                "by itself",
+                "fail over automatically",
+                "rescheduled on",
+                "replacements start",
+            ):
                 assert promise not in text
             if words == "why" and status is NodeStatus.READY:
                 assert "check the network of n1" in text and "volume failover" not in text

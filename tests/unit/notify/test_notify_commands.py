@@ -24,7 +24,7 @@ async def test_target_is_added_tested_listed_and_removed_without_showing_its_url
     async with served() as api:
         sender = api.shared.sender = FakeSender()
         assert (await cube(api, "notify add ops", stdin=f"{URL}\n")).code == 0
-        assert "exists already" in (await cube(api, f"notify add ops {URL}2")).err
+        assert "already exists" in (await cube(api, f"notify add ops {URL}2")).err
         assert (await cube(api, "notify test ops")).code == 0
         assert [to for to, _ in sender.sent] == ["ops"]
         failure = sender.failures["ops"] = SendFailure(SendError.REJECTED, 403)

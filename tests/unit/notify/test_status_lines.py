@@ -173,13 +173,13 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
     CODE.SITE_DOWN: (
         lambda: pointed_at_n2(lambda world: world.down("n2")), "web",
-        "a.org leads to a node that is down: visitors who are sent to n2 (192.0.2.2) get no answer",
+        "a.org points to a node that is down: visitors who are sent to n2 (192.0.2.2) get no answer",
     ),
     CODE.SITE_AT_RISK: (
         lambda: pointed_at_n2(lambda world: world.do(c.SetDrain(world.node("n2"), 60_000))), "web",
-        "a.org leads to a node that is out of service: n2 (192.0.2.2) is drained",
+        "a.org points to a node that is out of service: n2 (192.0.2.2) is drained",
     ),
-    CODE.SITE_ON_ONE_NODE: (pointed_at_n2, "web", "a.org leads to only one node"),
+    CODE.SITE_ON_ONE_NODE: (pointed_at_n2, "web", "a.org points to only one node"),
     CODE.ENGINE_DOWN: (with_driver, "web", "n2 cannot run tasks: it broke; this affects web"),
     CODE.DISK_FULL: (lambda: with_driver(disk="short"), "web", "the disk of n2 is nearly full"),
     CODE.TASKS_DOWN: (
@@ -214,13 +214,13 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.FLOATING_ADDRESS: (without_holder, "web", "no node can hold the floating address"),
     CODE.DNS_FAILED: (
         lambda: with_records(DnsName(failure=DnsFailure(DnsError.DENIED))), "web",
-        "the DNS records of a.org cannot follow the nodes",
+        "the DNS records of a.org cannot be updated",
     ),
     CODE.DNS_FOREIGN: (
         lambda: with_records(DnsName(seen=(address_record("192.0.2.1"),))), "web",
         "Cube did not create some DNS records of a.org",
     ),
-    CODE.CERTIFICATE: (failed_certificate, "web", "no new certificate for a.org"),
+    CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),
     CODE.WARNING: (healthy, "", "it broke; mend it"),
     CODE.AWAITS_PROMOTION: (
         lambda: updated(2, command=("new",), update=UpdatePolicy(min_healthy_ms=0, canaries=1)),

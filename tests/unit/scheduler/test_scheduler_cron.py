@@ -207,8 +207,8 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     assert cluster.runs[-1].scheduled_at_ms == cluster.now_ms
     assert cluster.runs[-1].message == "run 1 has not ended, and overlap is forbid"
     (waiting,) = explain(cluster.state, cluster.now_ms, "nightly")
-    assert "skipped when run 1 has not ended by then" in waiting.summary
-    assert waiting.reasons[0].message.startswith("3 due times were skipped")
+    assert "skipped if run 1 is still active by then" in waiting.summary
+    assert waiting.reasons[0].message.startswith("3 scheduled runs were skipped")
     cluster.finish(1)
     cluster.after(MINUTE_MS)
     assert cluster.run_summaries() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
@@ -238,7 +238,7 @@ def test_overlap_policy_replace_starts_new_tasks_only_after_the_old_run_stops() 
     (old,) = cluster.state.tasks_under(cluster.job)
     assert (old.desired, old.desired_reason) == ("stop", "run_replaced")
     why = [one.summary for one in explain(cluster.state, cluster.now_ms, "nightly")]
-    assert "run 1 was stopped and has not ended yet" in " ".join(why)
+    assert "run 1 is still stopping" in " ".join(why)
     cluster.settle()
     _, new = cluster.state.tasks_under(cluster.job)
     assert (new.state, new.live) == ("running", True)

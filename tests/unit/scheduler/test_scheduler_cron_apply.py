@@ -154,7 +154,7 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     assert dependencies.warnings(cluster.state, spec) == [
         "groups.g.depends_on: job nightly is a cron job and is never healthy, so this group never starts",
         "groups.g.depends_on: job seed has no group laod (did you mean `seed/load`?); "
-        "the group waits until it has",
+        "the group waits for it to be added",
         "groups.g.depends_on: there is no job later yet; the group waits for it to be created",
     ]
     cluster.do(c.StopJob("seed"))

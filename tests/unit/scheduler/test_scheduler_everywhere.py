@@ -117,7 +117,7 @@ def test_per_node_group_that_matches_no_node_gets_an_explanation_and_a_suggestio
     assert status(cluster) == ("degraded", 1, 2)
     [explanation] = explain(cluster.state, cluster.now_ms, "stack")
     assert (explanation.group, explanation.kind) == ("agent", "unplaced")
-    assert "and none does: constraint not met on 2 of 2 nodes" in explanation.summary
+    assert "but there are none: constraint not met on 2 of 2 nodes" in explanation.summary
     [explanation] = suggestions.why(cluster.state, cluster.now_ms, "stack")
     assert "cube node label a disk=ssd" in explanation.suggestions
 

@@ -301,7 +301,7 @@ def test_node_that_resumes_heartbeats_stops_counting_towards_a_mass_failure() ->
     world.gossip[node_id] = GossipStatus.SUSPECT
     world.run(3_000)
     node = world.nodes[node_id]
-    assert (node.status, node.status_reason) == (SUSPECT, "gossip says suspect")
+    assert (node.status, node.status_reason) == (SUSPECT, "gossip reports it as suspect")
     assert [world.status(n) for n in (2, 3)] == [DOWN, DOWN]
 
 

@@ -95,7 +95,10 @@ def test_lowering_max_per_node_moves_the_excess_tasks() -> None:
     assert sorted(Counter(cluster.where("web").values()).values()) == [1, 1, 2]
     assert len({task.id for task in serving(cluster)} & original_ids) == 3
     [summary] = explanation_summaries(cluster)
-    assert "which no longer fits: it runs 2 tasks of this group; no other node fits" in summary
+    assert (
+        "which is no longer suitable: it runs 2 tasks of this group; no other node is suitable"
+        in summary
+    )
     cluster.do(c.RegisterNode(facts("d")))
     cluster.roll()
     assert sorted(cluster.where("web").values()) == ["a", "b", "c", "d"]
@@ -195,8 +198,8 @@ def test_task_stays_on_an_unsuitable_node_with_an_explanation_if_no_other_node_f
     [explanation] = explain(cluster.state, cluster.now_ms, "web")
     assert explanation.kind == "unplaced"
     assert explanation.summary == (
-        f"1 task stays on {name}, which no longer fits: constraint node.labels.zone == east is not "
-        "met; no other node fits"
+        f"1 task stays on {name}, which is no longer suitable: constraint node.labels.zone == east is not "
+        "met; no other node is suitable"
     )
     label(cluster, other, zone="east")
     cluster.roll()
@@ -219,7 +222,7 @@ def test_number_of_tasks_stopped_on_unsuitable_nodes_is_limited_by_the_room_on_o
     assert list(cluster.where("web").values()).count("c") == 2
     stuck = explain(cluster.state, cluster.now_ms, "web")
     assert sum(len(explanation.slots) for explanation in stuck) == 2
-    assert all("no other node fits" in explanation.summary for explanation in stuck)
+    assert all("no other node is suitable" in explanation.summary for explanation in stuck)
 
 
 def test_unsatisfiable_new_constraints_fail_the_rollout_without_stopping_tasks() -> None:
@@ -231,7 +234,7 @@ def test_unsatisfiable_new_constraints_fail_the_rollout_without_stopping_tasks()
     cluster.roll()
     assert {task.id for task in serving(cluster)} == before
     assert cluster.deployment().status is DeploymentStatus.FAILED
-    assert "no other node fits" in explanation_summaries(cluster)[0]
+    assert "no other node is suitable" in explanation_summaries(cluster)[0]
     cluster.submit(web(1))
     cluster.roll()
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
@@ -257,7 +260,7 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
 def test_batch_tasks_and_one_shot_tasks_and_tasks_with_volumes_stay_on_an_unsuitable_node() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
-        ({"mounts": (data,)}, JobType.SERVICE, "volume data is there"),
+        ({"mounts": (data,)}, JobType.SERVICE, "volume data is on that node"),
         ({}, JobType.BATCH, "are not moved"),
         ({"one_shot": True}, JobType.SERVICE, "are not moved"),
     ]
@@ -273,7 +276,9 @@ def test_batch_tasks_and_one_shot_tasks_and_tasks_with_volumes_stay_on_an_unsuit
         cluster.roll()
         assert cluster.live("web") == before
         [summary] = explanation_summaries(cluster)
-        assert summary.startswith(f"1 task stays on {name}, which no longer fits: constraint")
+        assert summary.startswith(
+            f"1 task stays on {name}, which is no longer suitable: constraint"
+        )
         assert reason in summary
 
 

@@ -79,7 +79,7 @@ def test_drain_waits_past_its_deadline_while_a_move_would_cost_the_majority() ->
     cluster.roll(120_000)
     assert cluster.proposed(node_id) is None and not cluster.stops
     summary, _, command = remarks(cluster)[-1]
-    assert "db.etcd1.0 is not ready, so stopping db.etcd2.0 would cost the majority" in summary
+    assert "db.etcd1.0 is not ready, so stopping db.etcd2.0 would break the quorum" in summary
     assert command.startswith("cube volume move --yes etcd2")
     cluster.sicken()
     assert cluster.proposed(node_id)

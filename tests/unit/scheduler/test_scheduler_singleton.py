@@ -108,7 +108,7 @@ def test_lost_singleton_is_not_replaced_after_its_node_returns_until_the_node_re
         plan = cluster.plan()
         assert plan.command is None
     assert [explanation.summary for explanation in cluster.why()] == [
-        f"{cluster.state.nodes[lost.node_id].name} has not said that web.g.0 ({lost.id}) is gone"
+        f"{cluster.state.nodes[lost.node_id].name} has not confirmed that web.g.0 ({lost.id}) has stopped"
     ]
     cluster.report(lost.id, "running", handle="1")
     cluster.plan()
@@ -126,7 +126,7 @@ def test_singleton_slot_waits_indefinitely_for_an_old_task_that_has_no_lease() -
     cluster.silent_ms = {old.node_id: 10**9}
     assert cluster.plan().command is None
     [why] = cluster.why()
-    assert "without a lease" in why.summary
+    assert "has no lease" in why.summary
 
 
 def test_delay_before_replacing_a_lost_singleton_uses_the_longest_stop_timeout_of_any_version() -> (

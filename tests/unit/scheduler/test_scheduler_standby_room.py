@@ -47,7 +47,7 @@ def test_tasks_fill_a_standbys_node_only_up_to_the_kept_room() -> None:
     cluster.roll(10_000)
     assert list(cluster.where("rival").values()) == ["b"] * 3
     (why,) = explain(cluster.state, cluster.now_ms, "rival")
-    assert "kept for the failover" in why.nodes[1].reasons[0].message
+    assert "reserved for the failover" in why.nodes[1].reasons[0].message
 
 
 @pytest.mark.parametrize(("options", "priority"), [(MANUAL, 50), (AUTOMATIC, 51)])

@@ -226,7 +226,7 @@ async def test_existing_records_stay_until_an_operator_hands_them_over(
     assert not world.dns.changes
     assert problems(world) == [
         f"{'!' if A1 in existing else 'note'} Cube did not create some DNS records of {SHOP}: "
-        "it leaves them as they are, even when a node fails"
+        "Cube does not update them, even when a node fails"
     ]
     world.take_over()
     world.elect()
@@ -392,7 +392,7 @@ async def test_failing_provider_is_reported_and_retried_less_and_less_often() ->
     world.set_status("n1", "down")
     await world.run_for(600)
     assert problems(world) == [
-        f"! the DNS records of {SHOP} cannot follow the nodes: the DNS provider cannot be reached"
+        f"! the DNS records of {SHOP} cannot be updated: the DNS provider cannot be reached"
     ]
     assert world.addresses() == ALL
     assert world.dns.calls - calls <= 15
@@ -482,7 +482,7 @@ async def test_reports_count_on_the_records_following_unless_they_cannot() -> No
     world.set_drain("n1")
     assert all(one.is_expected for one in site_findings(world.state))
     world.set_status("n1", "down")
-    assert "visitors follow within the TTL" in next(site_findings(world.state)).detail
+    assert "takes effect within the TTL" in next(site_findings(world.state)).detail
     world.dns.failure = DOWN
     await world.run_for(2)
     assert "get no answer" in next(site_findings(world.state)).detail

@@ -44,7 +44,7 @@ SHOP = "shop.example.com"
 A1, A2, A3, CDN, FLOATING = "192.0.2.1", "192.0.2.2", "192.0.2.3", "203.0.113.9", "192.0.2.50"
 N2 = NodeId("id-n2")
 DOWN, AT_RISK, LONE = (
-    f"{SHOP} leads to {text}"
+    f"{SHOP} points to {text}"
     for text in ("a node that is down", "a node that is out of service", "only one node")
 )
 
@@ -237,7 +237,7 @@ async def test_alias_of_a_name_that_cube_keeps_follows_the_nodes_only_with_a_quo
     assert world.said() == []
     world.mark()
     found = list(site_findings(world.state))
-    assert "visitors follow within the TTL" in shown(found, None)[0].detail
+    assert "takes effect within the TTL" in shown(found, None)[0].detail
     assert "without a quorum" in shown(found, Finding(FindingCode.NO_QUORUM, "n1"))[1].detail
 
 
@@ -264,7 +264,7 @@ async def test_names_of_one_job_are_one_problem() -> None:
     world.zone = {"cube-any-name.example.com": (A2,)}
     await world.point(A2)
     assert sorted(world.asked) == ["cube-any-name.example.com", SHOP]
-    assert world.said() == ["*.example.com and 1 other name lead to only one node"]
+    assert world.said() == ["*.example.com and 1 other name point to only one node"]
 
 
 async def test_state_is_written_only_when_a_name_leads_to_other_nodes() -> None:
@@ -392,7 +392,7 @@ SURVIVES = "every job survives the loss of any one host"
         (
             (A2,),
             f"{SHOP} would be unreachable without n2",
-            f"  site down   {SHOP}: the name leads to no working node but n2",
+            f"  site down   {SHOP}: n2 is the only working node that the name points to",
         ),
         (
             (A1, A2, A3),

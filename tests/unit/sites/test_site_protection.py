@@ -67,7 +67,7 @@ def test_users_are_read_as_traefik_reads_them() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (f"{BOB}\n{MD5}", "user 2 has no bcrypt hash, which `htpasswd -nB USER` makes"),
+        (f"{BOB}\n{MD5}", "user 2 has no bcrypt hash; create one with `htpasswd -nB USER`"),
         ("ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=", "no bcrypt hash"),
         ("hunter2", "no bcrypt hash"),
         (ANN[:-1], "no bcrypt hash"),

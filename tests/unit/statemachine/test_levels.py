@@ -89,7 +89,7 @@ def test_command_that_needs_a_higher_feature_level_is_rejected_with_advice() -> 
         return str(usable(state, stop, since))
 
     assert rejection(machine.state) == (
-        "old runs an older version of Cube without this; upgrade all nodes first"
+        "old runs an older version of Cube that does not support this; upgrade all nodes first"
     )
     assert usable(machine.state, start, since) is start
     register(machine, "old", NEXT)
@@ -141,7 +141,7 @@ def test_release_that_does_not_support_the_feature_level_raises_an_error_and_app
     for level in (LEVEL, NEXT):
         register(machine, "a", level)
         machine.do(c.RaiseLevel(level))
-    with pytest.raises(TooOld, match=f"uses level {NEXT}; this one knows {LEVEL}"):
+    with pytest.raises(TooOld, match=f"uses level {NEXT}; this one supports up to level {LEVEL}"):
         load(dump(machine.state))
     tree = msgspec.msgpack.decode(dump(machine.state)[1:])
     tree["nodes"][0]["status"] = "a status of a later version"

@@ -67,7 +67,7 @@ def test_join_token_parse_error_explains_the_problem_without_revealing_the_token
     "text", ["", "cube_", f"cube_{HEX[:8]}_{HEX[:63]}", f"CUBE_{HEX[:8]}_{HEX}"]
 )
 def test_malformed_api_token_is_rejected_without_echoing_it(text: str) -> None:
-    with pytest.raises(ValueError, match="an API token is") as found:
+    with pytest.raises(ValueError, match="an API token has the form") as found:
         parse_api_token(text)
     assert HEX[:16] not in str(found.value)
 

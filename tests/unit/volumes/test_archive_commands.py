@@ -94,7 +94,7 @@ async def test_import_sends_the_plain_archive_to_the_volumes_node_and_sets_the_d
         ("import data - -y", 1, "the input is empty"),
         ("import data {file} --node n1 -y", 5, "data, wal must be handled together"),
         ("import fresh {file} --node n1", 5, "n1 has 1 MiB free"),
-        ("import data.cube-original {file}", 5, "a volume's name has"),
+        ("import data.cube-original {file}", 5, "a volume name must consist of"),
         ("import fresh {file} --node n9", 4, "there is no node n9"),
         ("export dat {file}.new", 4, "did you mean data?"),
         ("export data {file}", 2, "no terminal to ask whether to replace"),

@@ -152,7 +152,8 @@ def test_status_warns_about_a_backup_that_is_two_intervals_old() -> None:
     back_up(cluster)
     assert warned(cluster, 11) == ""
     assert (
-        warned(cluster, 13) == "volume data is overdue for a backup, after 13h; see cube volume ls"
+        warned(cluster, 13)
+        == "volume data is overdue for a backup (none for 13h); see cube volume ls"
     )
 
 
@@ -166,7 +167,8 @@ def test_status_warns_about_a_backup_that_runs_too_long(
     start(cluster, OperationKind.BACKUP)
     assert warned(cluster, quiet_hours) == ""
     assert warned(cluster, hours) == (
-        f"volume data is still being backed up, after {hours}h; cube volume cancel data stops it"
+        f"volume data is still being backed up after {hours}h; "
+        "to stop the backup, run cube volume cancel data"
     )
 
 
@@ -174,7 +176,7 @@ def test_status_shows_why_a_backup_failed_until_one_succeeds() -> None:
     cluster = running(spec("data"))
     back_up(cluster)
     back_up(cluster, VolumeFailure(FailureCode.WRONG_PASSWORD))
-    assert "does not open the repository; its last backup is 3h old" in warned(cluster, 3)
+    assert "is not the repository's password; its last backup is 3h old" in warned(cluster, 3)
     back_up(cluster)
     assert warned(cluster, 3) == ""
 
@@ -212,7 +214,7 @@ def test_why_offers_the_restore_while_the_host_is_down_or_removed() -> None:
     cluster.now_ms += 3 * HOUR_MS
     cluster.down("a")
     cluster.settle()
-    offer = "cube volume restore data    gives up all writes since its backup, 3h ago"
+    offer = "cube volume restore data    loses all writes since its backup, 3h ago"
     assert f"{offer}; if a comes back first, nothing is lost" in why(cluster)
     cluster.do(c.RemoveNode(A))
     # The state may come from `cube cluster restore`, and not know of the newest backups.

@@ -125,7 +125,7 @@ async def test_failed_backup_is_reported_until_a_retry_succeeds() -> None:
     saver = Saver()
     saver.failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
     assert await saver.loop.step() == RETRY_MS
-    assert "backup/password does not open the repository" in saver.loop.fault
+    assert "backup/password is not the repository's password" in saver.loop.fault
     assert not saver.forgotten
     saver.failure = None
     assert await saver.saves_after(RETRY_MS)

@@ -267,7 +267,7 @@ async def test_different_image_is_reported_even_while_no_task_runs() -> None:
     rounds.pull_error = "image_differs"
     await asyncio.sleep(10)
     warnings = "".join(standby_warnings(rounds.machine.state, rounds.machine.now_ms))
-    assert "the image db:1 on b differs from that on a; run docker rmi db:1 on b" in warnings
+    assert "the image db:1 on b differs from the one on a; run docker rmi db:1 on b" in warnings
     rounds.machine.report(rounds.machine.live("db")[0], "failed", exit_code=1)
     await asyncio.sleep(70)
     assert rounds.standby.image_differs

@@ -174,7 +174,7 @@ async def test_plan_and_run_print_the_lease_and_the_bound(tmp_path: Path) -> Non
         for line in (f"plan {path}", f"run {path} --detach"):
             _, out, err = await cube(api, line)
             text = " ".join((out + err).split())
-            assert "the cluster has no leader, for 20s" in text
+            assert "the cluster has no leader for 20s" in text
             # 30s + 20s + 10s, plus 1 % of the lease and 2s, rounded up
             assert "at most 63s of writes (max_loss 30s + lost_after 20s + stop_timeout 10s" in text
 

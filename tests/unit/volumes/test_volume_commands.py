@@ -474,7 +474,7 @@ async def test_node_without_an_engine_reads_the_repository_through_another(shop:
     shop.finish(request)
     assert (await command).code == 0
     shop.n2.repository_failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
-    assert "does not open the repository" in (await shop.run("volume restore data --yes")).err
+    assert "is not the repository's password" in (await shop.run("volume restore data --yes")).err
 
 
 async def test_restore_by_whole_id_works_when_the_repository_cannot_be_listed(

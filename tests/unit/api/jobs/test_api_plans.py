@@ -181,7 +181,7 @@ async def test_plan_deploy_and_rollback_first_say_what_becomes_public() -> None:
         web = {"image": "web", "ports": {"http": {"target": 80, **port}}}
         return {"name": "shop", "type": "service", "groups": {"web": web}}
 
-    notice = "groups.web.ports.http: makes port 80 public at port 8080 of every node"
+    notice = "groups.web.ports.http: makes port 80 public at port 8080 on every node"
     async with served() as api:
 
         async def warnings(path: str, body: Json, status: int = 200) -> Json:

@@ -121,7 +121,7 @@ async def test_triggering_a_cron_job_twice_with_the_same_idempotency_key_starts_
                 started: Json = await read(response, 201)
             assert (started["name"], started["run"]) == ("nightly", 1)
         problem = await api.problem("POST", "/v1/jobs/nightly/run", 409)
-        assert problem["detail"] == "nightly: run 1 has not ended, and overlap is forbid"
+        assert problem["detail"] == "nightly: run 1 is still active, and overlap is set to forbid"
         problem = await api.problem("POST", "/v1/jobs/shop/run", 409)
         assert "only cron jobs have runs" in str(problem["detail"])
         await api.problem("POST", "/v1/jobs/nothing/run", 404)

@@ -233,8 +233,8 @@ def test_failure_is_reported_only_once_during_rollback(
     [
         ("", "cube why j"),
         ("engine_refused", "check groups.g in the job file"),
-        ("pull_refused", "check groups.g.image in the job file: its name and tag"),
-        ("pull_failed", "check that the registry responds, and its name in groups.g.image"),
+        ("pull_refused", "check the name and tag of groups.g.image in the job file"),
+        ("pull_failed", "check that the registry in groups.g.image is correct and reachable"),
     ],
 )
 def test_hint_does_not_suggest_logs_for_a_task_that_never_started(reason: str, hint: str) -> None:

@@ -181,7 +181,7 @@ async def test_plan_lose_without_a_node_lists_each_host_and_fails_if_a_job_stays
                 "if n1 dies:",
                 "  no quorum   too few voters are left, so nothing is replaced",
                 "              fix: run at least three nodes",
-                "  stays down  wiki/web: nothing is replaced without a quorum",
+                "  stays down  wiki/web: tasks cannot be replaced without a quorum",
                 "  stays up    blog/web, shop/web",
                 "",
                 "if n2 dies:",

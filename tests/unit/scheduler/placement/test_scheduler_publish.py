@@ -146,9 +146,9 @@ def test_job_submission_warns_about_published_port_limitations_without_a_mesh() 
     here = one_host("a", "b")
     assert warnings(here.state, publishing(1)) == []
     assert warnings(here.state, publishing(2)) == [
-        "groups.g.ports.http.publish: port 8080 leads to one of the 2 tasks; there is no network between "
-        "the nodes"
+        "groups.g.ports.http.publish: port 8080 reaches only one of the 2 tasks; "
+        "there is no network between the nodes"
     ]
     [warning] = warnings(Cluster("a", "b").state, publishing(1))
-    assert "only on hosts where a task of g runs" in warning
+    assert "only on hosts where g runs" in warning
     assert warnings(one_host("a", kind=MeshKind.KERNEL).state, publishing(2)) == []

@@ -341,8 +341,8 @@ def test_why_command_suggests_checking_the_registry_when_image_pull_fails() -> N
         f"1 task cannot be placed: 1 of 1 nodes rejected it recently; last failure: {message}"
     )
     assert found.suggestions == (
-        "check that the registry responds, and its name in groups.g.image",
-        "cube image push NAME    sends an image that is only on your machine",
+        "check that the registry in groups.g.image is correct and reachable",
+        "cube image push NAME    uploads an image that exists only on your machine",
     )
 
 
@@ -354,7 +354,7 @@ def test_why_command_suggests_an_agent_setting_when_no_node_allows_the_requested
     cluster.submit(web(1, user="www-data"))
     [found] = suggestions.why(cluster.state, cluster.now_ms, "web")
     assert found.suggestions == (
-        'in the agent\'s configuration of a: [drivers.process] users = ["www-data"]',
+        'in the agent configuration of a: [drivers.process] users = ["www-data"]',
     )
 
 
@@ -368,8 +368,8 @@ def test_why_command_suggests_freeing_or_changing_a_port_that_is_in_use() -> Non
     [found] = suggestions.why(cluster.state, cluster.now_ms, "web")
     assert message in found.summary
     assert found.suggestions == (
-        "stop what uses the port; the task then starts by itself",
-        "or choose another one in the job file: groups.g.ports",
+        "stop the program that uses the port; the task then starts automatically",
+        "or choose another port in the job file: groups.g.ports",
     )
 
 

@@ -24,7 +24,7 @@ def test_why_command_names_the_node_where_another_program_uses_the_port() -> Non
     mesh = msgspec.structs.replace(mesh_facts("n2").mesh, ports_taken=taken, port_users=("nginx",))
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
     cluster.submit(job("shop", {"web": container(ports={"http": WEB})}))
-    elsewhere = "port 8080 does not lead to web on n2: another program uses it there (nginx)"
+    elsewhere = "port 8080 does not reach web on n2: another program uses it there (nginx)"
     assert network_summaries(cluster) == [elsewhere], (
         "a job that waits for its first start has no other trouble"
     )
@@ -50,7 +50,7 @@ def test_why_command_reports_an_environment_variable_that_names_a_service_on_ano
         for explanation in explain(cluster.state, 0, "blog")
         if explanation.kind == "network"
     ]
-    assert explanation.summary == "web does not find database.shop: they have no common network"
+    assert explanation.summary == "web cannot resolve database.shop: they have no common network"
     assert explanation.suggestions == ('in the job file: groups.web.networks = ["blog", "shop"]',)
     cluster.submit(job("blog", {"web": container(env=env, networks=("blog", "shop"))}))
     assert network_summaries(cluster, "blog") == []
@@ -63,5 +63,5 @@ def test_why_command_reports_task_on_a_node_outside_the_mesh() -> None:
     cluster.run("shop", "web", "n1")
     cluster.run("shop", "db", "n2")
     assert network_summaries(cluster) == [
-        "db on n2 is not reached by name: the node is not in the network (install nftables)"
+        "db on n2 is not reachable by name: the node is not in the network (install nftables)"
     ]
