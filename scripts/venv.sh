@@ -41,14 +41,14 @@ install() {
     local python scratch
     python=$(find_python)
     if [ -n "$(ls -A "$VENV" 2>/dev/null)" ] && [ ! -f "$VENV/pyvenv.cfg" ] && [ -n "${CUBE_VENV:-}" ]; then
-      lack "$VENV has files, and is not a virtual environment" "set CUBE_VENV to a new directory"
+      lack "$VENV is not empty and is not a virtual environment" "set CUBE_VENV to a new directory"
     fi
-    echo "Making a virtual environment in $VENV …" >&2
+    echo "Creating a virtual environment in $VENV …" >&2
     scratch=$(mktemp -d)
     trap 'rm -rf "$VENV" "$scratch"; exit 130' INT TERM HUP
     TMPDIR=$scratch "$python" -m venv --clear "$VENV" >&2 || {
       rm -rf "$VENV" "$scratch"
-      lack "python3 cannot make virtual environments" "sudo apt-get install -y python3-venv"
+      lack "python3 cannot create virtual environments" "sudo apt-get install -y python3-venv"
     }
     rm -rf "$scratch"
   fi
@@ -57,7 +57,7 @@ install() {
   if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$target" ]; then
     return
   fi
-  echo "Installing Cube and what it needs, which takes up to a minute …" >&2
+  echo "Installing Cube and its dependencies, which takes up to a minute …" >&2
   # An interrupted pip may leave half a package that counts as installed, so start over next time.
   trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
   # Until 0.3.0, the distribution was called cube. Both would own the same files.
@@ -66,7 +66,7 @@ install() {
   fi
   "$BIN/python" -m pip install -qq --no-compile --disable-pip-version-check \
     --constraint "$ROOT/scripts/constraints.txt" --editable "$ROOT[agent${extra:+,$extra}]" ||
-    lack "the packages could not be installed" "look at pip's message above; is the network there?"
+    lack "the packages could not be installed" "read pip's message above, and check the network connection"
   trap - INT TERM HUP
   printf '%s\n' "$target" >"$stamp"
 }

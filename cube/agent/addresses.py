@@ -144,8 +144,8 @@ def resolve_addresses(config: Config, saved: SavedAddresses, host: Host) -> Conf
         if peers.non_local:
             raise _config_error(
                 "--insecure",
-                f"is for agents on one host, and {peers.non_local[0]} is another one",
-                "leave --insecure out, and set CUBE_JOIN_TOKEN: cube cluster join-token",
+                f"works only for agents on the same host, but {peers.non_local[0]} is another host",
+                "remove --insecure, and set CUBE_JOIN_TOKEN to a token from `cube cluster join-token`",
             )
         return config
     has_bind = "address" in config.given_addresses
@@ -158,15 +158,15 @@ def resolve_addresses(config: Config, saved: SavedAddresses, host: Host) -> Conf
     if peers.non_local and is_loopback(advertise):
         raise _config_error(
             "--advertise",
-            f"other hosts cannot reach {advertise}, and {peers.non_local[0]} is another host",
-            "leave --advertise and --bind out: this host's address is found by itself",
+            f"{advertise} is a loopback address, which {peers.non_local[0]} cannot reach",
+            "remove --advertise and --bind to detect this host's address automatically",
         )
     is_unchanged = not config.given_addresses and advertise == saved.advertise
     public = saved.public if is_unchanged else bind.public
     if public and is_loopback(advertise) and not is_loopback(public):
         raise _config_error(
             "--public",
-            f"this node is at {advertise}, where nobody reaches {public}",
+            f"this node's address is {advertise}, so it cannot be reached at {public}",
             f"add --advertise {host.address() or 'ADDRESS'}",
         )
     ips = host.resolve(advertise)
@@ -174,7 +174,9 @@ def resolve_addresses(config: Config, saved: SavedAddresses, host: Host) -> Conf
         _arrival_address(advertise, host) if is_unspecified(address) else address
     )
     if not local:
-        raise _config_error("--advertise", "this host has no address yet", "connect its network")
+        raise _config_error(
+            "--advertise", "this host has no address yet", "connect this host to a network"
+        )
     users = ""
     if public and not has_bind and not is_unspecified(address):
         users = _own_address(public, host) or _arrival_address(public, host)
@@ -268,7 +270,7 @@ class _Peers:
         if join and not ips and not self._is_bootstrap:  # bootstrap peers may not be in DNS yet
             names = ", ".join(split_address(peer)[0] for peer in join)
             raise _config_error(
-                "--join", f"cannot find the address of {names}", "the cluster's IP address"
+                "--join", f"cannot resolve {names}", "use the IP address of a node in the cluster"
             )
 
     def own_address(self) -> str:
@@ -287,7 +289,9 @@ class _Peers:
         if self._found:
             problem = f"this host has no route to {self._found[0][0][0]}"
             raise _config_error(
-                "--join", problem, "--advertise ADDRESS, if the others find this host there"
+                "--join",
+                problem,
+                "add --advertise ADDRESS, with an address at which the other nodes can reach this host",
             )
         return ""
 
@@ -296,7 +300,7 @@ def _default_address(listens_at: str, host: Host) -> str:
     address = host.address()
     if not address:
         raise _config_error(
-            "--advertise", f"is required with --bind {listens_at}", "an address of this host"
+            "--advertise", f"is required with --bind {listens_at}", "use an address of this host"
         )
     return address
 
@@ -318,12 +322,12 @@ def _bind_address_for(advertise: str, saved: SavedAddresses | None, host: Host) 
             "--advertise",
             f"{what} is not an address of this host",
             (f"--advertise {here}; " if here else "")
-            + f"where a router forwards {advertise} to this host, add --bind 0.0.0.0",
+            + f"if a router forwards {advertise} to this host, add --bind 0.0.0.0",
         )
     if all(map(is_loopback, own)) and not is_loopback(advertise):
         raise _config_error(
             "--advertise",
-            f"{advertise} is {own[0]} on this host, where no other host reaches it",
+            f"{advertise} resolves to {own[0]} on this host, which other hosts cannot reach",
             f"--advertise {here or 'ADDRESS'}, or add --bind {here or 'ADDRESS'}",
         )
     return next((ip for ip in own if not is_loopback(ip)), own[0])
@@ -346,8 +350,8 @@ def _check_explicit_addresses(address: str, advertise: str, host: Host) -> None:
     if is_loopback(address) and not is_loopback(advertise) and not is_unspecified(address):
         raise _config_error(
             "--bind",
-            f"the agent would listen on {address} only, where nobody reaches {advertise}",
-            "leave --bind out, or --bind 0.0.0.0",
+            f"the agent would listen only on {address}, so it could not be reached at {advertise}",
+            "remove --bind, or use --bind 0.0.0.0",
         )
 
 
@@ -355,8 +359,12 @@ def _resolved(advertise: str, host: Host) -> tuple[str, ...]:
     ips = host.resolve(advertise)
     if not ips:
         here = host.address()
-        hint = f"an address of this host: --advertise {here}" if here else "an address of this host"
-        raise _config_error("--advertise", f"cannot find the address of {advertise}", hint)
+        hint = (
+            f"use an address of this host: --advertise {here}"
+            if here
+            else "use an address of this host"
+        )
+        raise _config_error("--advertise", f"cannot resolve {advertise}", hint)
     return ips
 
 

@@ -70,9 +70,9 @@ def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[str]:
     Only the operator can decide which history to keep.
     """
     return [
-        f"node {member.name} at {member.http_address} has a different history of "
-        "this cluster, which was recovered or restored; stop the nodes of one history, and start "
-        "them with empty data directories"
+        f"node {member.name} at {member.http_address} has a different history of this cluster, "
+        "which was recovered or restored; choose the history to keep, and restart the other nodes "
+        "with empty data directories"
         for member in members
         if member.state == "alive" and member.name and member.lineage != lineage
     ]
@@ -91,7 +91,10 @@ def explain_leader(
     if job is None or not failures:
         return []
     summary = f"the leader cannot place or replace tasks; {failures[0]}"
-    hint = "see the agent's log there; if a library does not load, install Cube again and restart the agent"
+    hint = (
+        "check the leader's agent log; if a library fails to load, reinstall Cube and restart the "
+        "agent"
+    )
     return [
         Explanation(
             job=job.name,
@@ -111,7 +114,7 @@ def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[st
     Only committed entries are applied, so the leader's disk must have reverted to older data.
     """
     return [
-        f"{member.name} has entries of the log that the leader has lost; to restore them, end all other "
+        f"{member.name} has log entries that the leader has lost; to restore them, stop all other "
         f"agents and run cube cluster recover on {member.name}"
         for member in members
         if status.role is RaftRole.LEADER

@@ -24,17 +24,17 @@ from cube.ports.driver import Driver
 TASKS_DIRECTORY = "tasks"  # the process driver's directory inside the data directory
 SWITCH = '[drivers.process] enabled = "on"'
 NO_LANDLOCK = (
-    "takes no new tasks, because without Landlock a container could make a process task root; "
-    'enable Landlock (Linux 5.19 or newer), set [drivers.docker] enabled = "off", '
-    'or accept the risk with [drivers.process] allow = ["root"]'
+    "accepts no new tasks, because without Landlock a container could give a process task root "
+    'access; enable Landlock (Linux 5.19 or newer), set [drivers.docker] enabled = "off", or '
+    'accept the risk with [drivers.process] allow = ["root"]'
 )
 # These privileges let a container share Unix sockets with process tasks: abstract sockets in the
 # host's network, or socket files in the host's /dev/shm, which `ipc = "host"` mounts.
 SOCKET_PRIVILEGES = ("host_namespaces", "host_network")
 SHARED_SOCKETS = (
-    "takes no new tasks, because a process task could give a container root access to the host's "
-    "files; remove {privileges} from [drivers.docker] allow, "
-    'or accept the risk with [drivers.process] allow = ["root"]'
+    "accepts no new tasks, because a process task could give a container root access to the host's "
+    "files; remove {privileges} from [drivers.docker] allow, or accept the risk with "
+    '[drivers.process] allow = ["root"]'
 )
 
 
@@ -94,7 +94,7 @@ def make_drivers(
                 accounts=account_range(config.drivers.process.accounts),
                 closed=why_no_processes(os.environ)
                 if is_on
-                else f"takes no new tasks without {SWITCH}",
+                else f"accepts no new tasks without {SWITCH}",
                 closed_unless_root=_root_risk(config, is_root=os.geteuid() == 0),
                 files_max=files_max,
             ),
@@ -165,16 +165,16 @@ def process_driver_notice(config: Config, *, is_root: bool) -> str:
     """Return the startup notice about the process driver, or "" if no notice is needed."""
     if config.insecure or config.drivers.process.enabled is Switch.OFF:
         return ""
-    risk = "whoever may deploy can read its keys, which makes him operator"
+    risk = "anyone who can deploy can read the agent's keys and become an operator"
     if runs_processes(config):
         if confined := why_no_processes(os.environ):
             return f"off: {confined}"
         allows_root = "root" in config.drivers.process.allow
         if not allows_root and (closed := _root_risk(config, is_root=is_root)):
             return closed
-        return "" if is_root else f"on, as this agent's own account: {risk}"
+        return "" if is_root else f"on, under the agent's own account: {risk}"
     account_note = (
-        "each with an account of its own" if is_root else f"as this agent's own account: {risk}"
+        "each under its own account" if is_root else f"under the agent's own account: {risk}"
     )
     return f"off; {SWITCH} runs them, {account_note}"
 

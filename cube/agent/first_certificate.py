@@ -104,10 +104,11 @@ class FirstCertificate:
         why = refusal.message
         if refusal.code is RefusalCode.WRONG_SECRET and self._is_shared(token):
             why = (
-                "[cluster] secret_file admits nodes only in a cluster's first hour; run `cube cluster "
-                "join-token` on a node of the cluster, and start this agent with CUBE_JOIN_TOKEN"
+                "[cluster] secret_file admits nodes only during the cluster's first hour; run "
+                "`cube cluster join-token` on a node of the cluster, and start this agent with "
+                "CUBE_JOIN_TOKEN"
             )
-        raise Unavailable(f"the cluster does not let this node in: {why}")
+        raise Unavailable(f"the cluster refused to admit this node: {why}")
 
     def _make_call_back(self) -> CallBack:
         return CallBack(
@@ -149,9 +150,9 @@ class FirstCertificate:
                 [
                     ConfigError(
                         "CUBE_JOIN_TOKEN",
-                        "joining a cluster needs a join token",
-                        "`cube cluster join-token` on a node of the cluster creates one; "
-                        "--token-file - asks for it, as sudo drops variables",
+                        "a join token is required to join a cluster",
+                        "run `cube cluster join-token` on a node of the cluster; sudo drops "
+                        "environment variables, so use --token-file - to be prompted for the token",
                     )
                 ]
             )
@@ -223,9 +224,9 @@ def _read_shared_secret(path: str) -> bytes | None:
         raise BadConfig([ConfigError("cluster.secret_file", problem)]) from error
     if not SHARED_SECRET_CHARS_MIN <= len(data) <= SHARED_SECRET_CHARS_MAX:
         problem = (
-            f"{path} has {len(data)} characters; a secret has {SHARED_SECRET_CHARS_MIN} to "
+            f"{path} has {len(data)} characters; a secret must have {SHARED_SECRET_CHARS_MIN} to "
             f"{SHARED_SECRET_CHARS_MAX}"
         )
-        hint = "cube cluster new-secret makes one for all hosts"
+        hint = "create a secret with `cube cluster new-secret`, and use it on all hosts"
         raise BadConfig([ConfigError("cluster.secret_file", problem, hint)])
     return data

@@ -108,8 +108,8 @@ class Joining:
         others = tuple(address for address in addresses if address != own)
         if not others:
             raise Unavailable(
-                f"join names only this node itself, {own}; name another one, or leave join out to make a "
-                "new cluster"
+                f"the only join address is this node's own, {own}; specify another node, or "
+                "remove join to create a new cluster"
             )
         await self._certificate.enrol(others, fingerprint)
         cluster_id = self._trust.open()
@@ -158,8 +158,9 @@ class Joining:
                 return self._records.put(record.at(self._base.me.raft_address))
             if not self._config.cluster.join:
                 raise Ended(
-                    f"this node moved from {record.raft_address} before its cluster knew it",
-                    hint="cube agent --join ADDRESS    of a node of the cluster",
+                    f"this node's address changed from {record.raft_address} before the node had "
+                    "registered with its cluster",
+                    hint="cube agent --join ADDRESS    with the address of a node in the cluster",
                 )
             shutil.rmtree(self._base.data_dir / RAFT, ignore_errors=True)
         self._certificate.move()
@@ -221,8 +222,8 @@ class Joining:
         elif record.insecure != self._config.insecure:
             preposition = "with" if record.insecure else "without"
             raise Unavailable(
-                f"this data directory belongs to a cluster that was made {preposition} --insecure; start "
-                f"the agent {preposition} it, or with an empty data directory"
+                f"this data directory belongs to a cluster that was created {preposition} "
+                f"--insecure; start the agent {preposition} it, or with an empty data directory"
             )
 
 

@@ -99,7 +99,7 @@ class NodeNetworking:
     def _remote_engine_reason(self) -> str:
         engine = engine_of(self._config, os.environ)
         is_here = engine.startswith("unix://")
-        return "" if is_here else f"this node's Docker Engine is at {engine}, not on its host"
+        return "" if is_here else f"this node's Docker Engine is at {engine}, not on the same host"
 
     def facts(self) -> Mesh:
         """Return `mesh` updated with the current port conflicts and probe results."""
@@ -127,7 +127,10 @@ class NodeNetworking:
             mesh = await inspect_host(self._network, had_network=self._had_network())
         mesh = await self._disable_if_range_in_use(mesh)
         if self._config.network.enabled is Switch.ON and not mesh.has_addresses:
-            raise Unavailable(f'[network] enabled = "true", but it is not available: {mesh.reason}')
+            raise Unavailable(
+                '[network] enabled = "true", but the network between tasks is not available: '
+                f"{mesh.reason}"
+            )
         if mesh != self.mesh:
             _log.info("mesh kind=%s reason=%s", mesh.kind, mesh.reason)
         self.mesh = mesh
@@ -170,7 +173,7 @@ class NodeNetworking:
         conflict = await asyncio.to_thread(ranges.is_taken, known, *self._interface_and_upstreams())
         if not conflict:
             return mesh
-        reason = f"this host has {conflict}, which is in the cluster's {known}"
+        reason = f"this host has {conflict}, which is in the cluster's range {known}"
         return Mesh(MeshKind.NONE, reason=reason)
 
     @property
@@ -240,11 +243,9 @@ def mesh_if_unsupported(
     if config.drivers.docker.enabled is Switch.OFF:
         return Mesh(MeshKind.NONE, reason="it runs no containers")
     if config.insecure:
-        return Mesh(MeshKind.ENGINE, reason="the cluster was made with --insecure")
+        return Mesh(MeshKind.ENGINE, reason="the cluster was created with --insecure")
     if is_loopback(config.bind.advertise or config.bind.address):
-        return Mesh(
-            MeshKind.ENGINE, reason="other hosts cannot reach it: it has a loopback address"
-        )
+        return Mesh(MeshKind.ENGINE, reason="other hosts cannot reach its loopback address")
     engine = engine_of(config, env)
     if not engine.startswith("unix://"):
         return Mesh(MeshKind.ENGINE, reason=f"its Docker Engine is at {engine}, not on this host")

@@ -532,7 +532,8 @@ class Node:
 def lost_quorum_hint(data_dir: str) -> str:
     """Return the hint that is shown when a majority of the voters do not respond."""
     return (
-        "start their agents again; if all nodes have moved, with --join ADDRESS of another one\n"
-        "if their disks are lost permanently, end this agent and run:\n"
+        "start their agents again; if all addresses have changed, add --join with another node's "
+        "address\n"
+        "if their disks are lost permanently, stop this agent and run:\n"
         f"cube cluster recover --data-dir {data_dir}"
     )

@@ -97,7 +97,7 @@ class PeerRequestHandler:
             )
         if len(state.nodes) - len(voters) >= LEARNERS_MAX:
             raise Unavailable(
-                f"the cluster already has {LEARNERS_MAX} nodes without a vote, which is the limit"
+                f"the cluster already has {LEARNERS_MAX} non-voting nodes, which is the limit"
             )
         return JoinGrant(
             cluster_id=state.cluster_id,
@@ -164,7 +164,7 @@ class PeerRequestHandler:
         if request.node_id == self._cluster.node_id():
             # This node's own request was redirected back to it. Answering the request would falsely
             # confirm that this node is still a cluster member.
-            raise Unavailable("this node is asking itself")
+            raise Unavailable("this node's request was redirected back to itself")
         log = self._cluster.node.log
         state = self._cluster.state()
         is_known = request.node_id in state.nodes or state.index < request.position.index

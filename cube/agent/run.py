@@ -80,8 +80,8 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     if foreign := _foreign_directories(Path(config.node.data_dir)):
         print_fatal_error(
             f"{config.node.data_dir} is not a node's data directory, but contains {', '.join(foreign)}",
-            "the agent uses these names itself, and deletes files in them",
-            "an empty or new directory for --data-dir",
+            "the agent uses directories with these names, and deletes files in them",
+            "set --data-dir to an empty or new directory",
         )
         return EXIT_USAGE
     try:
@@ -92,7 +92,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     for where, flag, why in taken:
         print_fatal_error(
             f"cannot listen on {where}: {why}",
-            hint=f"another --{flag} port; or end what listens there, if it is another agent",
+            hint=f"choose another --{flag} port, or stop the agent that is using this one",
         )
     if taken:
         return EXIT_FAILED
@@ -335,7 +335,7 @@ def _next_node_lines(config: Config, agent: Agent) -> list[str]:
     if config.insecure:
         line = f"cube agent --insecure --join {agent.http_address} {_second_agent_flags(config, agent)}"
         return [f"  another node       {line}"]
-    token_hint = "  another node       cube cluster join-token   (prints the line to paste there)"
+    token_hint = "  another node       cube cluster join-token   (prints the command to run there)"
     is_here_only = is_loopback(agent.advertise)
     if agent.join_token is None:
         return [token_hint]
@@ -357,7 +357,7 @@ def _next_node_lines(config: Config, agent: Agent) -> list[str]:
         is_usual = config.node.data_dir == default_data_dir(os.environ, is_root=is_root())
         data_dir = "" if is_usual else f" --data-dir {config.node.data_dir}"
         lines += [
-            "  other hosts        cannot reach this node; to let them join, end it and start it with",
+            "  other hosts        cannot reach this node; to let them join, restart it with",
             f"                     cube agent{data_dir} --advertise {here}",
         ]
     return lines

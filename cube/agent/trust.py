@@ -139,8 +139,8 @@ class NodeTrust:
         data = self._disk.read(CERTIFICATE)
         if data is None:
             raise Unavailable(
-                f"this data directory belongs to a cluster and has no {CERTIFICATE}; put the file "
-                "back, or start with an empty data directory as a new node"
+                f"this data directory belongs to a cluster, but {CERTIFICATE} is missing; restore "
+                "the file, or start as a new node with an empty data directory"
             )
         return read_node_certificate(data.decode("ascii", "replace"))
 
@@ -277,8 +277,8 @@ def check_cluster(found: ClusterId, wanted: str) -> None:
     """Raise Ended if the data directory mixes files from two different clusters."""
     if found != wanted:
         raise Ended(
-            "the data directory has files of two clusters",
-            f"{CERTIFICATE} is of cluster {found}, node.json of {wanted}",
-            "put back the files of one; or start with an empty data directory as a new node",
+            "the data directory contains files from two clusters",
+            f"{CERTIFICATE} belongs to cluster {found}, but node.json belongs to {wanted}",
+            "restore the files of one cluster, or start as a new node with an empty data directory",
             EXIT_FOREIGN_DATA,
         )

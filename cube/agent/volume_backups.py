@@ -169,7 +169,10 @@ class NodeBackups:
 
     async def _claim(self, address: str, password: StoredVersion) -> bool:
         if password.is_exposed:
-            why = f"a new repository needs a new password, because {PASSWORD_SECRET} may be stolen"
+            why = (
+                f"a new repository needs a new password, because {PASSWORD_SECRET} may have been "
+                "stolen"
+            )
             raise VolumeFailed(FailureCode.REPOSITORY, why)
         return await self._propose(ClaimRepository(address, self._base.node_id))
 

@@ -151,7 +151,7 @@ def _decode(body: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=shape)
     except msgspec.MsgspecError as error:
-        raise BadAnswer(f"the agent's answer is not understood: {error}") from None
+        raise BadAnswer(f"cannot parse the agent's response: {error}") from None
 
 
 def given(**query: str) -> dict[str, str]:

@@ -47,11 +47,12 @@ def cause_of(
             return dated
         case ssl.SSLCertVerificationError():
             return (
-                f"it is not a node of the cluster whose CA is known here ({error.verify_message}); if that "
-                "CA was replaced since, log in again, or copy ca.crt from the data directory of a node"
+                f"its certificate is not signed by the cluster's CA ({error.verify_message}); if "
+                "the CA has been replaced, log in again, or copy ca.crt from a node's data "
+                "directory"
             )
         case ssl.SSLError():
-            return f"no HTTPS ({error.reason or error})"
+            return f"TLS error ({error.reason or error})"
         case ConnectionRefusedError():
             return "connection refused"
         case TimeoutError():
@@ -59,7 +60,7 @@ def cause_of(
         case OSError():
             return error.strerror or str(error)
         case _:
-            return f"not HTTP: {error!r}"
+            return f"invalid HTTP response: {error!r}"
 
 
 def probe_port(host: str, port: int) -> str:

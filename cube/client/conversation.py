@@ -171,7 +171,7 @@ class ExecSession:
                     if (
                         self._websocket.state is ConnectionState.OPEN
                     ):  # wsproto reports protocol errors as a close event
-                        raise BadAnswer(f"what answers does not speak WebSocket: {event.reason}")
+                        raise BadAnswer(f"the server does not speak WebSocket: {event.reason}")
                     raise StreamBroken(_broken_connection_message(None))
                 case _:
                     pass  # ignore unsolicited WebSocket pong frames
@@ -185,7 +185,7 @@ class ExecSession:
         data = event.data
         self._message += data.encode() if isinstance(data, str) else data
         if len(self._message) > MESSAGE_BYTES_MAX:
-            raise BadAnswer("a WebSocket message that is too long")
+            raise BadAnswer("the agent sent a WebSocket message that is too long")
         if not event.message_finished:
             return
         message, self._message = bytes(self._message), bytearray()
@@ -200,7 +200,7 @@ class ExecSession:
             if control.problem is not None:
                 raise ApiProblem(msgspec.convert(control.problem, ProblemView))
         except msgspec.MsgspecError as error:
-            raise BadAnswer(f"the agent's answer is not understood: {error}") from None
+            raise BadAnswer(f"cannot parse the agent's response: {error}") from None
         if control.started and not self.is_started and self.on_start is not None:
             self.on_start()
         self.is_started = self.is_started or control.started
@@ -233,7 +233,7 @@ def upgrade(
     accepted = response.getheader("Sec-WebSocket-Accept", "")
     if response.status != 101 or accepted != generate_accept_token(nonce).decode():
         connection.close()
-        raise BadAnswer("what answers there does not speak WebSocket")
+        raise BadAnswer("the server does not speak WebSocket")
     return connection, response
 
 
@@ -249,4 +249,7 @@ def _write_all(fd: int, data: bytes) -> None:
 
 def _broken_connection_message(error: OSError | None) -> str:
     why = f" ({error.strerror or error})" if error is not None else ""
-    return f"the connection to the command broke off{why}; it was hung up, its exit code is unknown"
+    return (
+        f"lost the connection to the command{why}; the command was disconnected, and its exit code "
+        "is unknown"
+    )

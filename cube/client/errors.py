@@ -30,11 +30,11 @@ class ApiProblem(ClientError):
 
 CONNECTION_CLOSED = "the connection was closed"
 NO_HTTPS = "it speaks HTTP, not HTTPS"
-SPEAKS_TLS = "it speaks TLS, and was asked without"
-UNKNOWN_CA = "it speaks TLS, and its CA is not known here"
-RAFT = "that is the port of Raft, for nodes only"
+SPEAKS_TLS = "it speaks HTTPS, not HTTP"
+UNKNOWN_CA = "it speaks HTTPS, but its certificate is from an unknown CA"
+RAFT = "this is the Raft port, which is only for nodes"
 SSH_MISSING = "ssh is not installed"
-SSH_NO_AGENT = "ssh works, but no agent listens on the host"
+SSH_NO_AGENT = "ssh works, but no agent is listening on the host"
 
 
 class SshFailed(OSError):

@@ -86,6 +86,9 @@ def _fetch_ca(address: Address) -> str:
     finally:
         connection.close()
     if answer.status != 200:
-        raise ValueError(f"it answered {answer.status}: no agent, or one that is in no cluster yet")
+        raise ValueError(
+            f"the server returned status {answer.status}: it is not an agent, or has not joined a "
+            "cluster yet"
+        )
     _ = fingerprint(text)
     return text

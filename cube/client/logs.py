@@ -94,4 +94,4 @@ def _decode(pieces: Iterator[bytes]) -> Iterator[list[LogLine]]:
         try:
             yield _LINES.decode_lines(complete)
         except msgspec.MsgspecError as error:
-            raise BadAnswer(f"the agent sent a line that cannot be read: {error}") from None
+            raise BadAnswer(f"the agent sent an invalid line: {error}") from None

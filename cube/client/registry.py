@@ -54,7 +54,10 @@ def registry_error(status: int, body: bytes) -> ApiProblem:
     """Convert a registry error response to an ApiProblem."""
     with contextlib.suppress(msgspec.MsgspecError):
         return ApiProblem(msgspec.json.decode(body, type=ProblemView))
-    detail, code = f"the cluster answered with HTTP status {status}", _CODES.get(status, "registry")
+    detail, code = (
+        f"the cluster responded with HTTP status {status}",
+        _CODES.get(status, "registry"),
+    )
     with contextlib.suppress(msgspec.MsgspecError):
         if found := msgspec.json.decode(body, type=_Errors).errors:
             detail = found[0].message or found[0].code or detail
@@ -75,7 +78,7 @@ def read_chunks(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes
     while size_bytes:
         piece = read(min(size_bytes, PIECE_BYTES))
         if not piece:
-            raise ConnectionAbortedError("ended early")
+            raise ConnectionAbortedError("unexpected end of data")
         size_bytes -= len(piece)
         yield piece
 
@@ -179,7 +182,7 @@ class ClusterRegistry:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
             address = str(at or self.transport.first)
-            raise NoAgent([(address, f"the connection broke off ({error})")]) from None
+            raise NoAgent([(address, f"the connection was lost ({error})")]) from None
 
 
 def warning_of(headers: http.client.HTTPMessage) -> str:

@@ -334,7 +334,7 @@ def _chunks(stream: Any) -> Iterator[bytes]:
     while True:
         line = stream.readline(CHUNK_LINE_BYTES_MAX).partition(b";")[0].strip()
         if not re.fullmatch(rb"[0-9a-fA-F]{1,15}", line):
-            raise ConnectionAbortedError("ended early")
+            raise ConnectionAbortedError("unexpected end of data")
         size = int(line, 16)
         yield from read_chunks(stream.read, size)
         stream.readline(CHUNK_LINE_BYTES_MAX)

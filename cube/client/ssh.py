@@ -111,7 +111,7 @@ def parse_destination(text: str) -> Destination:
     authority, _, api = text.strip().removeprefix(SCHEME).partition("/")
     user, at, place = authority.rpartition("@")
     if ":" in user:
-        raise ValueError("an ssh address cannot contain a password; ssh asks for it")
+        raise ValueError("an ssh address cannot contain a password; ssh will prompt for it")
     try:
         host, port = _host_and_port(place)
         if at and not _USER.fullmatch(user):

@@ -161,8 +161,9 @@ def _open(destination: ssh.Destination, greet: Greet, timeout_s: float) -> socke
 
 def _not_forwarded(api: str, message: str) -> str:
     return (
-        f"sshd does not connect to {api}: either no agent listens there, or AllowTcpForwarding or "
-        f"PermitOpen forbids it\n{message}"
+        f"sshd cannot connect to {api}: either no agent is listening there, or AllowTcpForwarding "
+        "or PermitOpen forbids it\n"
+        f"{message}"
     ).strip()
 
 

@@ -42,7 +42,7 @@ def read_output(transport: Transport, request: Request, follow: bool) -> Iterato
             yield data
         check_complete(response)
     except (OSError, http.client.HTTPException) as error:
-        raise StreamBroken(f"the output broke off: {error!r}") from None
+        raise StreamBroken(f"the output was interrupted: {error!r}") from None
     finally:
         response.close()
         connection.close()
@@ -85,7 +85,7 @@ def read_events(
             connection.close()
         failures += 1
         if failures >= RECONNECTS_MAX:
-            raise StreamBroken("the event stream ends again and again")
+            raise StreamBroken("the event stream keeps disconnecting")
         time.sleep(RECONNECT_DELAY_S)
 
 

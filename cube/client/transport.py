@@ -108,7 +108,7 @@ def parse_address(text: str) -> Address:
     if not separator:
         scheme, rest = "", text.strip()
     if scheme not in ("", "http", "https"):
-        raise ValueError(f"{text!r}: only http://, https:// and ssh:// are known")
+        raise ValueError(f"{text!r}: only http://, https:// and ssh:// are supported")
     parts = urllib.parse.urlsplit(f"http://{rest}")
     if not parts.hostname or parts.path.strip("/") or parts.query or parts.username is not None:
         raise ValueError(f"{text!r} is not an address; write http://127.0.0.1:{PORT_DEFAULT}")
@@ -124,7 +124,7 @@ class Transport:
     def __init__(self, addresses: list[str], credentials: Credentials, timeout_s: float) -> None:
         """Initialize the transport, and raise ValueError if an address or the CA is invalid."""
         if not addresses:
-            raise ValueError("at least one address is needed")
+            raise ValueError("at least one address is required")
         self._addresses = [_with_scheme(parse_address(text), credentials) for text in addresses]
         if any(at.ssh for at in self._addresses) and any(
             at.scheme == "http" for at in self._addresses
@@ -299,7 +299,7 @@ class Transport:
             response = self._issue_request(connection, request)
             body = response.read(ANSWER_BYTES_MAX + 1)
             if len(body) > ANSWER_BYTES_MAX:
-                raise BadAnswer(f"{address} answered more than {ANSWER_BYTES_MAX} bytes")
+                raise BadAnswer(f"{address} sent more than {ANSWER_BYTES_MAX} bytes")
             check_complete(response)
             answer = Answer(response.status, _headers(response), body)
             self.note_index(answer.headers)
@@ -467,7 +467,7 @@ def problem_of(response: Answer) -> ApiProblem:
         text = response.body[:200].decode(errors="replace")
         view = ProblemView(
             type="about:blank",
-            title="Not an answer of an agent",
+            title="Response is not from an agent",
             status=response.status,
             detail=f"status {response.status}: {text}",
             code="not_an_agent",
@@ -496,7 +496,7 @@ def _context(credentials: Credentials) -> ssl.SSLContext:
     try:
         context = client_context(ca_file)
     except (OSError, ssl.SSLError) as error:
-        raise ValueError(f"{ca_file} holds no CA certificate ({error})") from None
+        raise ValueError(f"{ca_file} does not contain a CA certificate ({error})") from None
     if credentials.node_files is not None:
         # Ignore errors. If the node certificate cannot be loaded, the agent will ask for a token
         # instead.

@@ -149,7 +149,7 @@ class Tunnel:
             if control.problem is not None:
                 self._failure = ApiProblem(msgspec.convert(control.problem, ProblemView))
         except msgspec.MsgspecError as error:
-            raise BadAnswer(f"the agent's answer is not understood: {error}") from None
+            raise BadAnswer(f"cannot parse the agent's response: {error}") from None
         self._has_remote_ended |= control.eof
         self._is_done = control.done or control.problem is not None
 

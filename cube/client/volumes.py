@@ -129,7 +129,7 @@ class VolumeClient(BaseClient):
                 while chunk := response.read(CHUNK_BYTES):
                     yield chunk
             except (OSError, http.client.HTTPException):
-                raise BadAnswer("the archive broke off") from None
+                raise BadAnswer("the download of the archive was interrupted") from None
 
         with contextlib.closing(connection):
             yield whole_number(response.getheader(SIZE_HEADER, "")) or 0, chunks()

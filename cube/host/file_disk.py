@@ -107,7 +107,9 @@ class FileDisk:
     def replace(self, name: str, data: bytes) -> None:
         path = self.path(name)
         if len(data) > FILE_BYTES_MAX:
-            raise Unavailable(f"{len(data)} bytes for {path} are larger than {FILE_BYTES_MAX}")
+            raise Unavailable(
+                f"cannot write {path}: {len(data)} bytes is larger than the limit of {FILE_BYTES_MAX}"
+            )
         try:
             self._make_directory(path.parent)
             write_atomically(path, data)

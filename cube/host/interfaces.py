@@ -122,7 +122,7 @@ def _add(
     try:
         lifetime_s = int(until_ms / 1000 - time.monotonic() - STALL_S)
         if lifetime_s < 1 or os.getppid() != agent_pid:  # the next agent may have released it
-            raise OSError(errno.ETIMEDOUT, "the lease has ended")
+            raise OSError(errno.ETIMEDOUT, "the lease has expired")
         lifetimes = _attribute(_IFA_CACHEINFO, struct.pack("=4I", 0, lifetime_s, 0, 0))
         _ask(_NEW_ADDRESS, _ACK | _CREATE | _REPLACE, _describe(address, interface) + lifetimes)
         if link is not None:

@@ -97,4 +97,4 @@ def stats(data_dir: Path) -> MemberStats:
         )
     # psutil reads files, so this process has probably run out of descriptors
     except OSError as error:
-        raise Unavailable(f"cannot measure this host: {error}") from error
+        raise Unavailable(f"cannot measure this host's resources: {error}") from error

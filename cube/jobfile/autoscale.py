@@ -48,11 +48,15 @@ class _Share(ValueType):
 
 
 AUTOSCALE = Section(
-    Key("min", type=Integer(1, COUNT_MAX), help="The lowest number of tasks, and the first."),
+    Key(
+        "min",
+        type=Integer(1, COUNT_MAX),
+        help="The minimum number of tasks, which is also the initial number.",
+    ),
     Key(
         "max",
         type=Integer(1, COUNT_MAX),
-        help="The highest number of tasks.",
+        help="The maximum number of tasks.",
         example="10",
         default_note=REQUIRED,
         default_varies=True,
@@ -70,7 +74,7 @@ AUTOSCALE = Section(
         help="How long the load must stay low before tasks are removed.",
     ),
     defaults=Autoscale(),
-    intro="Lets the number of tasks follow their CPU use, instead of `count`. See "
+    intro="Adjusts the number of tasks to their CPU usage, instead of using a fixed `count`. See "
     "[Scale with the load](production.md#scale-with-the-load).",
 )
 
@@ -82,9 +86,9 @@ def read_autoscale(group: Table) -> Autoscale | None:
     table = group.table("autoscale")
     policy = Autoscale(**AUTOSCALE.read_all(table))
     if group.ok("autoscale") and not table.has("max"):
-        table.error("max", "is required", "write the highest number of tasks, such as max = 10")
+        table.error("max", "is required", "set the maximum number of tasks, such as max = 10")
     elif policy.min > policy.max and table.has("max") and table.ok("min", "max"):
-        table.error("min", f"{policy.min} is more than max = {policy.max}")
+        table.error("min", f"{policy.min} is greater than max = {policy.max}")
     if policy.scale_down_after_ms > WINDOW_MS_MAX:
         table.error("scale_down_after", f"must be at most {format_duration(WINDOW_MS_MAX)}")
     table.close(_SYNONYMS)
@@ -96,7 +100,7 @@ def check_autoscale(table: Table, group: GroupSpec, job_type: JobType) -> None:
     if group.autoscale is None:
         return
     if table.has("count"):
-        hint = "leave count out, and raise autoscale.min to get more tasks"
+        hint = "remove count; to run more tasks, raise autoscale.min"
         table.error("count", "conflicts with autoscale, which sets the count", hint)
     if obstacle := _obstacle(group, job_type):
         table.error("autoscale", *obstacle)
@@ -104,7 +108,7 @@ def check_autoscale(table: Table, group: GroupSpec, job_type: JobType) -> None:
 
 def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
     """Return the problem and a hint, or None if the group can be autoscaled."""
-    remove = "leave autoscale out"
+    remove = "remove autoscale"
     if group.everywhere or job_type is JobType.SYSTEM:
         return "has no effect in a group that runs one task on every node", remove
     if group.one_shot or job_type is not JobType.SERVICE:
@@ -114,16 +118,16 @@ def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
     if mount := next((mount for mount in group.mounts if mount.is_sticky), None):
         return (
             f"conflicts with the local volume at {mount.target}, whose data is on one node",
-            "use a network volume or a tmpfs, or leave autoscale out",
+            "use a network volume or a tmpfs, or remove autoscale",
         )
     if port := next((port for port in group.ports.values() if port.host), None):
         return (
-            f"conflicts with the fixed host port {port.host}, which only one task on a node can have",
+            f"conflicts with the fixed host port {port.host}, which only one task per node can use",
             "use publish instead of host",
         )
     if not group.resources.expected.cpu_milli:
         return (
-            "needs a CPU reservation, because its target is a fraction of it",
+            "requires a CPU reservation, because the target is a fraction of the reserved CPU",
             "set resources.cpu",
         )
     return None

@@ -8,11 +8,11 @@ from cube.jobfile.section import REQUIRED, Key, Section
 from cube.jobfile.values import TEXT_MAPPING, Boolean, Text, Texts
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, Hook
 
-ARGV_ACCEPTED = 'write the words of the command: ["python3", "-m", "http.server"]'
+ARGV_ACCEPTED = 'write the command as a list: ["python3", "-m", "http.server"]'
 ABSOLUTE_PATH = Text(re.compile(r"/.*"), "write an absolute path such as /data")
 ARGV = Texts(ARGV_MAX, accepted=ARGV_ACCEPTED, lines=True, bytes_max=ARGV_BYTES_MAX)
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-USER = Text(_USER, "write a name or id, or user:group")
+USER = Text(_USER, "write a user name or ID, or user:group")
 
 
 def _hook_section(intro: str) -> Section:
@@ -56,13 +56,13 @@ def _hook_section(intro: str) -> Section:
 
 POST_START = _hook_section(
     "Commands that run in the container, in order, each time it starts. The task is not healthy "
-    "until they have finished. If one fails, or together they take longer than `update.deadline`, "
-    "the container is stopped and the restart policy applies. Restarting the agent does not run "
-    "them again, but it restarts a task that has not become healthy yet."
+    "until they have finished. If one fails, or if they take longer than `update.deadline` in "
+    "total, the container is stopped and the restart policy applies. Restarting the agent does "
+    "not run them again, but it restarts a task that has not become healthy yet."
 )
 PRE_STOP = _hook_section(
-    "Commands that run in the container, in order, before it gets its stop signal. They have the "
-    "first half of `stop_timeout`, and the program has the second half. If one fails, the agent logs "
-    "the failure, skips the rest and stops the task anyway. They can run again if the agent "
+    "Commands that run in the container, in order, before the stop signal is sent. They get the "
+    "first half of `stop_timeout`, and the program gets the second half. If one fails, the agent "
+    "logs the failure, skips the rest and stops the task anyway. They can run again if the agent "
     "restarts during the stop."
 )

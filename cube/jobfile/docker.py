@@ -34,7 +34,7 @@ ENV_NAME = re.compile(r"[^=\x00-\x1f\x7f]+")
 ENV_NAME_ACCEPTED = "accepted: any characters except = and control characters"
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 ENGINE_ID_MAX = (1 << 31) - 1  # highest uid or gid in a container
-ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest id that Docker Engine accepts"
+ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest ID that Docker Engine accepts"
 # Label prefixes that are reserved because the docker driver uses them to identify its containers.
 _RESERVED_LABELS = ("cube.", "io.cube.")
 
@@ -58,7 +58,7 @@ def read_docker(table: Table) -> DockerOptions:
     if options.uts == "host":
         for key, value in (("hostname", options.hostname), ("domainname", options.domainname)):
             if value:
-                table.error(key, 'conflicts with uts = "host"', "leave one of them out")
+                table.error(key, 'conflicts with uts = "host"', "remove one of them")
     table.close({"network": "network_mode", "shm": "shm_size", "swap": "memory_swap"})
     return options
 
@@ -131,9 +131,9 @@ def _labels(table: Table) -> dict[str, str]:
     for name, value in table.entries(DOCKER_LABELS_MAX, "labels"):
         text = as_text(value)
         if problem := text_problem(name, chars_max=256) or ("" if name else "must not be empty"):
-            table.errors.add(table.path, f"a label's name {problem}")
+            table.errors.add(table.path, f"a label name {problem}")
         elif name.startswith(_RESERVED_LABELS):
-            table.error(name, "is set by Cube itself")
+            table.error(name, "is reserved for Cube")
         elif text is None:
             table.error(name, f"must be text, not {kind(value)}")
         elif problem := text_problem(text, lines=True):
@@ -148,7 +148,9 @@ def _sysctls(table: Table) -> dict[str, str]:
     for name, value in table.entries(DOCKER_LIST_MAX, "kernel parameters"):
         text = as_text(value)
         if not _SYSCTL.fullmatch(name):
-            table.error(name, "is not a kernel parameter", "write net.core.somaxconn")
+            table.error(
+                name, "is not a kernel parameter", "write a name such as net.core.somaxconn"
+            )
         elif text is None:
             table.error(name, f"must be text, not {kind(value)}")
         elif problem := text_problem(text):
@@ -177,7 +179,7 @@ def _hook_env(table: Table) -> dict[str, str]:
     for name, value in table.entries(ENV_MAX, "variables"):
         text = as_text(value)
         if not ENV_NAME.fullmatch(name):
-            table.error(name, "is not a name for a variable", ENV_NAME_ACCEPTED)
+            table.error(name, "is not a valid variable name", ENV_NAME_ACCEPTED)
         elif text is None:
             table.error(name, f"must be text, not {kind(value)}")
         elif problem := text_problem(text, chars_max=ENV_VALUE_CHARS_MAX, lines=True):

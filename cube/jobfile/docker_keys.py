@@ -82,8 +82,8 @@ DOCKER = Section(
     Key(
         "init",
         type=Boolean(),
-        help="`true` runs `docker-init` as process 1, which forwards signals. Images that have "
-        "their own init (s6-overlay, systemd) need `false`.",
+        help="`true` runs `docker-init` as PID 1 to forward signals. Images that have their own "
+        "init (s6-overlay, systemd) need `false`.",
     ),
     Key(
         "pull",
@@ -96,8 +96,8 @@ DOCKER = Section(
         "platform",
         type=Text(PLATFORM, 'write "linux/amd64" or "linux/arm64"'),
         applies=lambda options: bool(options.platform),
-        help="The variant of the image to run. Tasks go to nodes of that architecture, or to nodes "
-        "that emulate it. By default, each node runs the variant for its own architecture.",
+        help="The variant of the image to run. Tasks are placed on nodes that have or emulate "
+        "that architecture. By default, each node runs the variant for its own architecture.",
         example='"linux/amd64"',
         more="images.md#arm-and-x86-64",
     ),
@@ -151,7 +151,7 @@ DOCKER = Section(
     Key(
         "group_add",
         type=Texts(DOCKER_LIST_MAX, _GROUP, 'write ["video"] or ["44"]'),
-        help="Additional groups for the container's user, by name or id.",
+        help="Additional groups for the container's user, by name or ID.",
         example='["44"]',
     ),
     Key(
@@ -205,7 +205,7 @@ DOCKER = Section(
         nullable=True,
         help="A network to use instead of the job's: `bridge` or `none`; `group:NAME` for another "
         "group's network; `host` (**allow** `host_network`); a Docker network on the node "
-        "(**allow** `network`); or `container:NAME` (needs both).",
+        "(**allow** `network`); or `container:NAME` (needs both permissions).",
         example='"bridge"',
         more="network.md#one-network-for-two-groups",
     ),
@@ -213,7 +213,7 @@ DOCKER = Section(
         "metadata",
         type=Boolean(),
         applies=lambda options: options.metadata,
-        help="`true` lets the container reach the cloud's metadata, for example to use the "
+        help="`true` lets the container reach the cloud metadata service, for example to use the "
         "instance's role (**allow** `metadata`).",
         more="network.md#what-containers-cannot-reach",
     ),
@@ -268,7 +268,7 @@ DOCKER = Section(
             Text(accepted='write "all" or a number', chars_max=256), Integer(0, GPUS_MAX), int
         ),
         nullable=True,
-        help="`all`, a number, or comma-separated ids (**allow** `gpus`).",
+        help="`all`, a number, or comma-separated IDs (**allow** `gpus`).",
         example='"all"',
     ),
     Key(
@@ -317,7 +317,7 @@ DOCKER = Section(
     Key(
         "ulimits",
         type=ULIMITS,
-        help="The former location of the group's `ulimits`.",
+        help="An older form of the group's `ulimits`.",
         example="{ nofile = 1024 }",
     ),
     Key("post_start", type=Subtables(POST_START, HOOKS_MAX), applies=attrgetter("post_start")),

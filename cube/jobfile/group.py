@@ -169,31 +169,35 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     for limit in group.ulimits:
         if limit.name in {other.name for other in group.docker.ulimits}:
             path = f"{table.at('docker')}.ulimits.{limit.name}"
-            table.errors.add(path, "is in the group's own ulimits too")
+            table.errors.add(path, "is also set in the group's ulimits")
     for name in group.depends_on_started:
         if name not in group.depends_on and table.ok("depends_on"):
-            table.error("depends_on_started", f"{name} is not in depends_on", "add it there too")
+            table.error(
+                "depends_on_started", f"{name} is not in depends_on", "add it to depends_on"
+            )
     is_everywhere = group.everywhere or job_type is JobType.SYSTEM
     subject = "a system job" if job_type is JobType.SYSTEM else "a group with everywhere = true"
     if is_everywhere and table.has("count") and group.count != 1:
-        table.error("count", f"{subject} runs one task on every node", "leave count out")
+        table.error("count", f"{subject} runs one task on every node", "remove count")
     if group.everywhere and job_type not in (JobType.SERVICE, JobType.SYSTEM):
-        hint = 'in a job of type "service", with one_shot = true, each node runs it once'
+        hint = 'to run it once on each node, use type = "service" and one_shot = true'
         table.error("everywhere", f"has no effect in a job of type {job_type.value}", hint)
     for position, mount in enumerate(group.mounts if group.everywhere else ()):
         if mount.shared:
             table.errors.add(
                 f"{table.at('mounts')}[{position}].shared",
-                "conflicts with everywhere = true: each node has a volume of its own",
-                "leave shared out",
+                "conflicts with everywhere = true: each node has its own volume",
+                "remove shared",
             )
     if group.one_shot and job_type is not JobType.SERVICE:
-        table.error("one_shot", f"has no effect in a job of type {job_type.value}", "leave it out")
+        table.error("one_shot", f"has no effect in a job of type {job_type.value}", "remove it")
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
-        table.error("one_shot", 'conflicts with restart.policy = "always"', "on-failure or never")
+        table.error(
+            "one_shot", 'conflicts with restart.policy = "always"', 'use "on-failure" or "never"'
+        )
     if group.time_limit_ms and not (group.one_shot or job_type in (JobType.BATCH, JobType.CRON)):
-        hint = 'it needs type = "batch", type = "cron" or one_shot = true'
-        table.error("time_limit", "is only for tasks that run to completion", hint)
+        hint = 'set type = "batch", type = "cron" or one_shot = true'
+        table.error("time_limit", "applies only to tasks that run to completion", hint)
     if group.docker != DockerOptions():
         _check_docker_conflicts(table.table("docker"), group)
     check_network_conflicts(table, group)
@@ -202,8 +206,8 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     if group.on_partition is OnPartition.KEEP and table.ok("on_partition"):
         table.error(
             "on_partition",
-            'conflicts with at_most_one, which needs "stop": a task that keeps running unseen cannot be '
-            "replaced by one",
+            'conflicts with at_most_one, which requires "stop": a task that keeps running on an '
+            "unreachable node cannot be replaced safely",
         )
     if is_everywhere:
         table.error("at_most_one", f"{subject} runs one task on every node")
@@ -221,11 +225,13 @@ def _check_docker_conflicts(table: Table, group: GroupSpec) -> None:
     if group.ports and not group.partner and (mode == "none" or mode.startswith("container:")):
         table.error(
             "network_mode",
-            f"{shown(mode)} publishes no ports, and the group has some",
-            'use "bridge" or "host", or leave the ports out',
+            f"{shown(mode)} cannot publish the group's ports",
+            'use "bridge" or "host", or remove the ports',
         )
     if group.docker.memory_swap_bytes and not group.memory_max_bytes:
-        table.error("memory_swap", "has no effect without a limit", "set resources.memory_max")
+        table.error(
+            "memory_swap", "has no effect without a memory limit", "set resources.memory_max"
+        )
 
 
 def _on_partition(at_most_one: bool) -> OnPartition:
@@ -257,7 +263,7 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
         if table.has("image"):
             table.error("image", "the process driver runs a command, not an image")
         if entrypoint:
-            table.error("entrypoint", "only images have one; put it at the front of command")
+            table.error("entrypoint", "requires an image; move it to the start of command")
     return image, command, entrypoint
 
 
@@ -272,11 +278,11 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
     total = 0
     for name, value in table.entries(ENV_MAX, "variables"):
         if not ENV_NAME.fullmatch(name):
-            table.error(name, "is not a name for a variable", ENV_NAME_ACCEPTED)
+            table.error(name, "is not a valid variable name", ENV_NAME_ACCEPTED)
         elif len(name) > ENV_NAME_CHARS_MAX:
             table.error(name, f"is longer than {ENV_NAME_CHARS_MAX} characters")
         elif _ENV_RESERVED.fullmatch(name):
-            table.error(name, "is set by Cube itself")
+            table.error(name, "is reserved for Cube")
         elif isinstance(value, dict):
             inner = table.inner(name, value)
             if inner.has("service"):
@@ -293,9 +299,7 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
             env[name] = text
             total += len(name.encode()) + len(text.encode())
     if total > ENV_BYTES_MAX:
-        table.errors.add(
-            table.path, f"is {total} bytes long in all; at most {ENV_BYTES_MAX} are accepted"
-        )
+        table.errors.add(table.path, f"is {total} bytes in total; the maximum is {ENV_BYTES_MAX}")
     return env, services
 
 
@@ -338,12 +342,12 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
         table.error(
             "memory_max",
-            f"{memory_max} bytes are less than memory = {resources.memory_bytes}",
+            f"{memory_max} bytes is less than memory = {resources.memory_bytes}",
             "raise the limit, or reserve less",
         )
     is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN
     if driver is DriverName.DOCKER and is_too_small and table.ok("memory_max"):
-        table.error("memory_max", "is below 6MiB, the least that Docker accepts as a limit")
+        table.error("memory_max", "is below 6MiB, the smallest limit that Docker accepts")
     table.close({"ram": "memory", "mem": "memory", "cpus": "cpu", "memory_limit": "memory_max"})
     return resources, fields
 
@@ -402,20 +406,20 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
     )
     spec = UpdatePolicy(**fields, is_adaptive=not table.has("min_healthy"))
     if count is not None and spec.canaries > count and table.ok("canaries"):
-        table.error("canaries", f"{spec.canaries} are more than count = {count}")
+        table.error("canaries", f"{spec.canaries} is greater than count = {count}")
     if spec.min_healthy_ms >= spec.deadline_ms and table.ok("min_healthy", "deadline"):
         table.error(
             "min_healthy",
-            "must be less than deadline, or no task is ever healthy in time",
-            f'set deadline = "{format_duration(deadline_ms)}", or leave it out',
+            "must be less than deadline, otherwise no task can become healthy in time",
+            f'set deadline = "{format_duration(deadline_ms)}", or remove it',
         )
     for position, check in enumerate(checks if table.ok("deadline") else ()):
         if check.start_period_ms >= spec.deadline_ms:
             group.errors.add(
                 f"{group.at('checks')}[{position}].start_period",
-                f"must be less than update.deadline = {format_duration(spec.deadline_ms)}, or updates "
-                "with a slow start are rolled back",
-                f'set update.deadline = "{format_duration(deadline_ms)}", or leave it out',
+                f"must be less than update.deadline = {format_duration(spec.deadline_ms)}, "
+                "otherwise an update is rolled back if a task starts slowly",
+                f'set update.deadline = "{format_duration(deadline_ms)}", or remove it',
             )
     table.close(
         {"max_parallel": "parallelism", "canary": "canaries", "failure_action": "on_failure"}
@@ -429,7 +433,7 @@ def _docker(table: Table, driver: DriverName) -> DockerOptions:
     if driver is DriverName.PROCESS and table.ok("driver"):
         docker = table.raw("docker")
         is_ulimits = isinstance(docker, dict) and set(docker) == {"ulimits"}
-        hint = "write ulimits in the group itself" if is_ulimits else ""
-        table.error("docker", "this group runs with the process driver", hint)
+        hint = "move ulimits from the docker table to the group" if is_ulimits else ""
+        table.error("docker", "is not supported by the process driver", hint)
         return DockerOptions()
     return read_docker(table.table("docker"))

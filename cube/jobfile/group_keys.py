@@ -120,16 +120,16 @@ RESOURCES = Section(
     Key(
         "pids",
         type=Integer(1, PIDS_MAX),
-        help="The maximum number of processes and threads. The highest value leaves a "
-        "container's limit to its node.",
+        help="The maximum number of processes and threads. With the maximum value, a container "
+        "gets its node's limit.",
         process_help=_NEEDS_ROOT,
     ),
     defaults=GroupSpec(resources=ASSUMED),
     in_model_order=False,
     intro="The resources of each task. `cpu`, `memory` and `disk` are reservations: a task runs "
     "only on a node that has room for them. The other keys are limits. Without `cpu` or `memory`, "
-    "Cube assumes 0.1 cores and 64 MiB to balance the nodes and to share a busy one, but never "
-    "refuses a task for them.",
+    "Cube assumes 0.1 cores and 64 MiB when it balances nodes and shares out a busy node's "
+    "resources. These assumed amounts never prevent a task from being placed.",
 )
 
 ANY_PORT = "any"
@@ -190,8 +190,9 @@ PORT = Section(
         "address",
         type=Text(),
         nullable=True,
-        help="`127.0.0.1` or `::1` limits `publish` or `host` to programs on the nodes. Another "
-        "IPv4 address opens `host` only there, and the task starts only on a node that has the address.",
+        help="`127.0.0.1` or `::1` limits `publish` or `host` to programs on the nodes. Any other "
+        "IPv4 address binds `host` to that address, and the task starts only on a node that has "
+        "it.",
         process_help=ONLY_CONTAINERS,
         example='"127.0.0.1"',
     ),
@@ -200,7 +201,7 @@ PORT = Section(
         "count",
         type=Integer(1, PORT_RANGE_MAX),
         applies=lambda port: port.count > 1,
-        help="The length of a range of ports that starts at `target` and at `publish` or `host`.",
+        help="The number of ports in a range that starts at `target` and at `publish` or `host`.",
         process_help=ONLY_CONTAINERS,
         more="network.md#from-outside",
     ),
@@ -214,9 +215,9 @@ MOUNT = Section(
         "type",
         type=Choice(MountType, required=True),
         help="`volume` is persistent storage on the node, `bind` is a host directory, `tmpfs` is "
-        "in memory, and `secret` and `config` are single files. `filesystem` is a "
-        "[network volume](volumes.md#network-volumes) or a block device. `files` is a "
-        "[large directory](compose.md#volumes-files-and-secrets) that `cube run` has sent.",
+        "in memory, and `secret` and `config` are single files. `filesystem` is a [network "
+        "volume](volumes.md#network-volumes) or a block device. `files` is a [large "
+        "directory](compose.md#volumes-files-and-secrets) that `cube run` has uploaded.",
         example='"volume"',
     ),
     Key(
@@ -312,8 +313,9 @@ MOUNT = Section(
         "fs_type",
         type=Text(),
         applies=lambda mount: mount.fs_type,
-        help="`filesystem`: its type. `nfs`, `nfs4`, `cifs`, `smb3` and `ceph` are network volumes "
-        "(**allow** `network_volumes`). Other types keep the task on its node (**allow** `bind`).",
+        help="`filesystem`: the file system type. `nfs`, `nfs4`, `cifs`, `smb3` and `ceph` are "
+        "network volumes (**allow** `network_volumes`). Other types keep the task on its node "
+        "(**allow** `bind`).",
         example='""',
         default_note="none",
     ),
@@ -338,7 +340,8 @@ MOUNT = Section(
         "no_copy",
         type=Boolean(),
         applies=lambda mount: mount.no_copy,
-        help="`volume`, `filesystem`: `true` does not fill an empty volume with the image's files.",
+        help="`volume`, `filesystem`: `true` prevents the image's files from being copied into an "
+        "empty volume.",
     ),
     Key(
         "subpath",
@@ -375,7 +378,7 @@ CHECK = Section(
         applies=lambda check: check.type is not CheckType.EXEC,
         help="`http`, `tcp`: the name of the port.",
         example='"http"',
-        default_note="the only one",
+        default_note="the only TCP port",
     ),
     Key(
         "path",
@@ -427,10 +430,10 @@ CHECK = Section(
         "while the group has a healthy task.",
     ),
     defaults=CheckSpec(name="", type=CheckType.TCP),
-    intro="Health checks, with one table per check. A task is healthy while all of its checks pass. "
-    "Only healthy tasks receive requests and let a rollout continue. Without checks, Cube uses the "
-    "image's health check, or else considers a running task healthy, once it listens on the ports "
-    "that the group's other tasks have open.",
+    intro="Health checks, with one table per check. A task is healthy while all of its checks "
+    "pass. Only healthy tasks receive requests and let a rollout continue. Without checks, Cube "
+    "uses the image's health check. If there is none, a running task is healthy once it listens "
+    "on the ports that the group's other tasks have open.",
 )
 
 RESTART = Section(

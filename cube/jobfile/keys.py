@@ -78,7 +78,7 @@ from cube.model.storage.stored_values import NAME as STORED_NAME
 from cube.model.storage.stored_values import NAMES_MAX
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
+NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, not starting or ending with -"
 # A host name label, lenient enough for Compose service names such as my_db or Redis.
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 ALIAS = re.compile(rf"(?!.{{254}}){_LABEL}(\.{_LABEL})*")
@@ -221,8 +221,8 @@ GROUP = Section(
         type=Texts(GROUPS_MAX, _DEPENDENCY, 'write "group" or "job/group"'),
         after="depends_on",
         applies=lambda group: group.depends_on_started,
-        help="The entries of `depends_on` that only have to have started, even if they then exit "
-        "or never become healthy.",
+        help="The entries of `depends_on` that only need to start. They may then exit or never "
+        "become healthy.",
         example='["stock/api"]',
         needs='depends_on = ["stock/api"]',
     ),
@@ -261,8 +261,9 @@ GROUP = Section(
         field="time_limit_ms",
         type=Duration(),
         applies=lambda group: group.time_limit_ms,
-        help="The longest time that a task may take, including its image pull and restarts. It is "
-        "then stopped, fails, and is not retried. Groups of batch and cron jobs count as `one_shot`.",
+        help="The maximum time that a task may take, including its image pull and restarts. After "
+        "that, the task is stopped and marked as failed, and is not retried. Groups of batch and "
+        "cron jobs count as `one_shot`.",
         example='"1h"',
         default_note="no limit",
         needs="one_shot = true",
@@ -271,8 +272,8 @@ GROUP = Section(
         "shutdown_delay",
         field="shutdown_delay_ms",
         type=Duration(),
-        help="The shortest time between taking the task out of load balancing and sending the stop "
-        "signal. Cube also waits for the task's requests, by default for up to 30s.",
+        help="The minimum time between taking the task out of load balancing and sending the stop "
+        "signal. Cube also waits for the task's open requests to finish, for up to 30s by default.",
         example='"2s"',
         default_note="2s for a process with ports, else 0",
         default_varies=True,
@@ -301,7 +302,7 @@ GROUP = Section(
         "links",
         type=Texts(ALIASES_MAX, _NAMED_ALIAS, 'write "NAME:ALIAS"'),
         applies=lambda group: group.links,
-        help="Other names for services, which only this group's tasks can use.",
+        help="Aliases for other services, which only this group's tasks can use.",
         example='["db.stock:stock"]',
     ),
     Key(
@@ -313,7 +314,7 @@ GROUP = Section(
     ),
     Key(
         "networks",
-        type=Texts(NETWORKS_MAX, _NETWORK, "letters, digits, -, _ and ."),
+        type=Texts(NETWORKS_MAX, _NETWORK, "accepted: letters, digits, -, _ and ."),
         help="Groups that share a network can reach each other, even across jobs. By default, all "
         "groups of a job share one network.",
         example='["back"]',
@@ -363,13 +364,14 @@ GROUP = Section(
         "ingress_h2c",
         type=Boolean(),
         applies=lambda group: group.ingress_h2c,
-        help="`true` sends the sites' requests to the tasks over HTTP/2 without TLS, as gRPC needs.",
+        help="`true` sends the sites' requests to the tasks over HTTP/2 without TLS, which gRPC "
+        "requires.",
     ),
     Key(
         "ingress_sticky_cookie",
         type=Text(COOKIE, 'write a name for the cookie, such as "shop_task"'),
         applies=lambda group: group.ingress_sticky_cookie,
-        help="The name of a cookie that keeps each visitor of the sites on one task.",
+        help="The name of a cookie that sends all of a visitor's requests to the same task.",
         example='"shop_task"',
         more="network.md#sticky-sessions",
     ),
@@ -380,7 +382,7 @@ GROUP = Section(
         type=Boolean(),
         applies=lambda group: group.disposable,
         help="`true` marks the data as a cache. The image's `VOLUME`s then start empty with each "
-        "new task and do not keep it on a node, and missing data stops no task.",
+        "new task and do not tie it to a node. Missing data does not stop a task.",
         more="volumes.md#anonymous-volumes",
     ),
     Key("mounts", type=Subtables(MOUNT, MOUNTS_MAX)),
@@ -459,8 +461,8 @@ JOB = Section(
         type=Texts(ARGV_MAX, lines=True, bytes_max=PLAIN_JOB_BYTES_MAX),
         after="meta",
         applies=lambda job: job.confidential,
-        help="Passwords inside commands and longer values, which are hidden in events and "
-        "notifications. For a compose file, Cube lists the values of the variables here.",
+        help="Strings to hide in events and notifications, such as passwords inside commands or "
+        "longer values. For a compose file, Cube lists the values of the variables here.",
         example='["s3cr3t"]',
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),

@@ -88,7 +88,11 @@ MIDDLEWARE = Section(
     ),
     Key(
         "redirect_to",
-        type=Text(_LOCATION, "write a URL; braces are only for ${1}", chars_max=REDIRECT_CHARS_MAX),
+        type=Text(
+            _LOCATION,
+            "write a URL; braces are allowed only in references such as ${1}",
+            chars_max=REDIRECT_CHARS_MAX,
+        ),
         nullable=True,
         help="The text that replaces the match. `${1}` stands for its first group.",
         example='"https://${1}"',
@@ -122,9 +126,9 @@ MIDDLEWARE = Section(
     Key("compress", type=Boolean(), help="`true` compresses text responses with gzip or zstd."),
     defaults=Middleware(),
     intro="Steps that the proxy applies, in order, to the requests for the group's "
-    "[sites](network.md#sites). Changing them does not restart tasks. "
-    f"Counted once for each site, a job can have {PATTERNS_MAX} redirects, prefixes, logins "
-    f"and allow lists, and {PLAIN_JOB_BYTES_MAX >> 10} KiB of middlewares.",
+    "[sites](network.md#sites). Changing them does not restart tasks. A job can have up to "
+    f"{PATTERNS_MAX} redirects, prefixes, logins and allow lists, and {PLAIN_JOB_BYTES_MAX >> 10} "
+    "KiB of middlewares. A middleware counts once for each site that uses it.",
 )
 
 
@@ -169,26 +173,31 @@ def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
         if found > limit:
             root.errors.add(
                 "groups",
-                f"the middlewares have {found} {unit}, counted once for each site; "
-                f"at most {limit} are accepted",
-                "use fewer middlewares, or list the sites that need each one in its `sites`",
+                f"the middlewares have {found} {unit}, counted once for each site; the maximum is "
+                f"{limit}",
+                "use fewer middlewares, or set `sites` to limit each middleware to the sites that "
+                "need it",
             )
 
 
 def _ranges(table: Table) -> tuple[str, ...]:
     """Read an allow list, and return its ranges in CIDR notation."""
     if table.raw("allow") in ([], ()):
-        table.error("allow", "is empty", "list the addresses, or leave it out to allow everyone")
+        table.error("allow", "is empty", "list the addresses, or remove the key to allow everyone")
     ranges = []
     for text in MIDDLEWARE.read(table, "allow"):
         try:
             network = IPv4Network(text, strict=False)
         except ValueError:
-            hint = "sites do not see IPv6 addresses" if ":" in text else "write 192.0.2.0/24"
+            hint = (
+                "allow lists do not support IPv6 addresses"
+                if ":" in text
+                else "write a range such as 192.0.2.0/24"
+            )
             table.error("allow", f"{shown(text)} is not an IPv4 address or range", hint)
             continue
         if network.subnet_of(RESERVED_ADDRESSES):
-            hint = "any IPv6 client can appear there"
+            hint = "any IPv6 client can appear to come from this range"
             table.error("allow", f"{shown(text)} is a reserved address", hint)
         ranges.append(str(network))
     return tuple(ranges)

@@ -29,7 +29,7 @@ def tmpfs_mode(table: Table) -> int:
         return 0
     if isinstance(value, str) and _TMPFS_MODE.fullmatch(value) and int(value, 8):
         return int(value, 8)
-    table.error("mode", f"{shown(value)} is not accepted", 'write it as chmod takes it: "0700"')
+    table.error("mode", f"{shown(value)} is not accepted", 'write an octal mode such as "0700"')
     return 0
 
 
@@ -37,11 +37,11 @@ def check_mount_options(table: Table, mount: MountSpec) -> None:
     """Record an error for each option that is invalid, or that this type of mount does not have."""
     for key, types in _TYPES_OF_KEY.items():
         if getattr(mount, key) and mount.type not in types:
-            table.error(key, f"is not for {mount.type.value} mounts")
+            table.error(key, f"is not supported for {mount.type.value} mounts")
     if mount.subpath.startswith("/") or ".." in mount.subpath.split("/"):
         table.error("subpath", "must be a relative path without ..")
     elif mount.subpath and is_file_volume(mount):
-        table.error("subpath", "is not possible in a volume that is one file")
+        table.error("subpath", "is not supported for a single-file volume")
     if mount.type is MountType.FILESYSTEM:
         _check_filesystem(table, mount)
     elif mount.type is MountType.BIND and mount.options not in ("", *filesystems.PROPAGATIONS):
@@ -56,16 +56,16 @@ def check_mount_options(table: Table, mount: MountSpec) -> None:
 
 def _check_filesystem(table: Table, mount: MountSpec) -> None:
     if not _FS_TYPE.fullmatch(mount.fs_type):
-        table.error("fs_type", "must be the type of a file system", "write nfs, cifs or ext4")
+        table.error("fs_type", "must be a file system type", "write nfs, cifs or ext4")
     elif not mount.is_network and not mount.source.startswith("/"):
-        hint = "or mount the file system on the node, and use a bind mount"
+        hint = "alternatively, mount the file system on the node and use a bind mount"
         table.error("source", "must be the absolute path of a device on the node", hint)
-    secret_hint = "put password=… into a secret, and name it in options_secret"
+    secret_hint = "store password=… in a secret, and set options_secret to its name"
     if _PASSWORD_IN_SOURCE.match(mount.source):
-        table.error("source", "has a password, which every viewer could read", secret_hint)
+        table.error("source", "contains a password, which any viewer could read", secret_hint)
     if filesystems.split_credentials(mount.options)[1]:
-        table.error("options", "has a password, which every viewer could read", secret_hint)
+        table.error("options", "contains a password, which any viewer could read", secret_hint)
     elif flag := filesystems.host_flag(mount.options):
-        table.error("options", f"{shown(flag)} is for bind mounts", 'write type = "bind"')
+        table.error("options", f"{shown(flag)} applies only to bind mounts", 'write type = "bind"')
     if mount.options_secret and not NAME.fullmatch(mount.options_secret):
-        table.error("options_secret", "is not the name of a secret", NAME_ACCEPTED)
+        table.error("options_secret", "is not a valid secret name", NAME_ACCEPTED)

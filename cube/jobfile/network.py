@@ -28,7 +28,7 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
     ports: dict[str, PortSpec] = {}
     for name, tree in table.entries(PORTS_MAX, "ports"):
         if not NAME.fullmatch(name):
-            table.error(name, "is not a name for a port", NAME_ACCEPTED)
+            table.error(name, "is not a valid port name", NAME_ACCEPTED)
             continue
         port = table.inner(name, tree)
         address = partial(_address, port, is_on_host=driver is DriverName.PROCESS or host_network)
@@ -37,13 +37,17 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
         if port.raw("host") == ANY_PORT or (is_at_public_address and not spec.host):
             spec = msgspec.structs.replace(spec, any_host=True)
         if is_at_public_address and spec.publish:
-            hint = "write host instead of publish"
-            port.error("address", "conflicts with publish, which is for all hosts", hint)
+            hint = "use host instead of publish"
+            port.error("address", "conflicts with publish, which opens the port on all hosts", hint)
         elif spec.address and spec.publish and (spec.host or spec.any_host):
-            port.error("address", "conflicts with publish and host together", "leave one out")
+            port.error(
+                "address", "cannot be used with both publish and host", "remove publish or host"
+            )
         implied = driver is DriverName.PROCESS or spec.host or host_network
         if not port.has("target") and not implied and group.ok("driver") and isinstance(tree, dict):
-            port.error("target", "is required by the docker driver", "the port in the container")
+            port.error(
+                "target", "is required by the docker driver", "set it to the port in the container"
+            )
         if spec.count > 1:
             _check_range(port, spec, driver, host_network=host_network)
         port.close(_PORT_SYNONYMS)
@@ -53,12 +57,16 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
 
 def _check_range(port: Table, spec: PortSpec, driver: DriverName, *, host_network: bool) -> None:
     if driver is DriverName.PROCESS or (host_network and spec.publish):
-        hint = "leave it out; a program on the host's network can listen on any port"
-        port.error("count", "is for containers that have their own network", hint)
+        hint = "remove it; a program on the host's network can listen on any port"
+        port.error("count", "applies only to containers that have their own network", hint)
     elif bool(spec.publish) == bool(spec.host):
-        port.error("count", "requires either publish or host", "write the first port of the range")
+        port.error(
+            "count",
+            "requires either publish or host",
+            "set one of them to the first port of the range",
+        )
     elif max(spec.target, spec.publish, spec.host) + spec.count - 1 > PORT_MAX:
-        port.error("count", f"makes the range end after port {PORT_MAX}")
+        port.error("count", f"extends the range beyond port {PORT_MAX}")
 
 
 def _network_mode(group: Table) -> str:
@@ -76,7 +84,10 @@ def _address(port: Table, *, is_on_host: bool) -> str:
         port.error("address", f"{shown(address)} is not accepted", hint)
         return ""
     if address and is_on_host:
-        port.error("address", "a program on the host's network chooses its address itself")
+        port.error(
+            "address",
+            "cannot be set for a program on the host's network, which chooses its own address",
+        )
         return ""
     return address
 
@@ -104,14 +115,14 @@ def _check_unique(table: Table, key: str, names: tuple[str, ...]) -> tuple[str, 
     """Return `names`, recording an error for each duplicate. Aliases are case-insensitive."""
     folded = [name.lower() if key == "aliases" else name for name in names]
     for name in sorted({name for name in folded if folded.count(name) > 1}):
-        table.error(key, f"names {name} more than once")
+        table.error(key, f"lists {name} more than once")
     return names
 
 
 def _check_shared_network(table: Table, group: GroupSpec) -> None:
     """Reject network settings in a group that shares another group's network."""
     docker = group.docker
-    problem = f"belongs to {group.partner}, whose network the group has"
+    problem = f"cannot be set here, because this group shares the network of {group.partner}"
     for key, value in (
         ("aliases", group.aliases), ("networks", group.networks), ("ingress", group.ingress),
         ("network_aliases", group.network_aliases), ("links", group.links),
@@ -120,18 +131,18 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
         ("docker.domainname", docker.domainname), ("docker.extra_hosts", docker.extra_hosts),
     ):  # fmt: skip
         if value:
-            table.errors.add(join(table.path, key), problem, "write it there")
+            table.errors.add(join(table.path, key), problem, "move it to that group")
 
 
 def _check_names(table: Table, group: GroupSpec) -> None:
     if "{{" in group.docker.hostname and not group.templates:
         path = join(table.path, "docker.hostname")
-        table.errors.add(path, "has a placeholder", "write templates = true in the group")
+        table.errors.add(path, "contains a placeholder", "set templates = true in the group")
     for entry in group.network_aliases if group.networks else ():
         if (network := entry.partition(":")[0]) not in group.networks:
             table.error("network_aliases", f"{shown(network)} is not in the group's networks")
     if group.docker.network_mode and group.links and not group.partner:
-        table.error("links", "conflicts with docker.network_mode", "leave one of them out")
+        table.error("links", "conflicts with docker.network_mode", "remove one of them")
 
 
 def check_network_conflicts(table: Table, group: GroupSpec) -> None:
@@ -139,38 +150,40 @@ def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     _check_names(table, group)
     mode = group.docker.network_mode
     if group.internal and (mode or group.driver is DriverName.PROCESS):
-        hint = "leave out docker.network_mode, and use the docker driver"
-        table.error("internal", "is for containers in the network between tasks", hint)
+        hint = "remove docker.network_mode, and use the docker driver"
+        table.error("internal", "applies only to containers on the network between tasks", hint)
     if group.partner:
         _check_shared_network(table, group)
     elif mode not in ("", "host"):
         problem = (
-            f"conflicts with docker.network_mode: on {shown(mode)} no other node reaches the group"
+            f"conflicts with docker.network_mode: other nodes cannot reach a group on {shown(mode)}"
         )
         for key, value in (("aliases", group.aliases), ("networks", group.networks)):
             if value:
-                table.error(key, problem, "leave one of them out")
+                table.error(key, problem, "remove one of them")
         for variable in group.env_services:
             path = join(join(table.at("env"), variable), "service")
             service_problem = (
-                f"conflicts with docker.network_mode: from {shown(mode)} no service is reached"
+                f"conflicts with docker.network_mode: services cannot be reached from {shown(mode)}"
             )
-            table.errors.add(path, service_problem, "leave one of them out")
+            table.errors.add(path, service_problem, "remove one of them")
         for name, port in group.ports.items():
             if port.publish and mode != "none" and not mode.startswith("container:"):
                 path = f"{table.at('ports')}.{name}.publish"
-                table.errors.add(path, problem, "write host instead of publish")
+                table.errors.add(path, problem, "use host instead of publish")
     _check_sites(table, group)
 
 
 def _check_sites(table: Table, group: GroupSpec) -> None:
     if group.ingress_image_port:
         if group.driver is DriverName.PROCESS or group.docker.network_mode:
-            table.error("ingress_image_port", "is for containers in the network between tasks")
+            table.error(
+                "ingress_image_port", "applies only to containers on the network between tasks"
+            )
     elif group.ingress and table.ok("ports") and not site_port(group):
-        table.error("ingress", "requires a tcp port that is called http, or the only one")
+        table.error("ingress", "requires a tcp port named http, or exactly one tcp port")
     if group.ingress_h2c and group.ingress_tls:
-        hint = "leave it out; sites use HTTP/2 over TLS if the tasks offer it"
+        hint = "remove it; sites use HTTP/2 over TLS if the tasks support it"
         table.error("ingress_h2c", "conflicts with ingress_tls", hint)
     for position, step in enumerate(group.middlewares if table.ok("ingress") else ()):
         for site in sorted(set(step.sites) - set(group.ingress)):

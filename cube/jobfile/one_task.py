@@ -87,13 +87,13 @@ def simple_job(
     if image:
         group["image"] = image
     elif not command:
-        errors.add("command", "is required without --image", "write: cube run -- python3 app.py")
+        errors.add("command", "is required without --image", "cube run -- python3 app.py")
     group["ports"] = _published(errors, publish, driver)
     variables: dict[str, object] = {}
     for pair in env:
         key, equals, value = pair.partition("=")
         if not equals or not key:
-            errors.add("env", f"{shown(pair)} is not KEY=VALUE")
+            errors.add("env", f"{shown(pair)} is not in the form KEY=VALUE")
         variables[key] = value
     group["env"] = variables
     group["resources"] = {key: text for key, text in resources.items() if text is not None}
@@ -177,7 +177,9 @@ def _ignore(table: Table) -> None:
         table.raw(key)
     state = table.raw("State")
     if isinstance(state, int) and state >= COMPLETED:
-        table.error("State", f"{shown(state)} is the end of a task", "DELETE /tasks/{id} stops it")
+        table.error(
+            "State", f"{shown(state)} is a final state", "to stop a task, use DELETE /tasks/{id}"
+        )
 
 
 def _book_job(task: Table) -> dict[str, object]:

@@ -43,7 +43,7 @@ from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
 _VOLUME_ACCEPTED = "accepted: letters, digits, -, _ and ., 2 to 128 characters"
-_NO_MOUNTS = 'it sees the node\'s own files; for this write driver = "docker"'
+_NO_MOUNTS = 'a process uses the node\'s file system; for other mounts, set driver = "docker"'
 _CONDITION_SYNONYMS = {"key": "attribute", "op": "operator", "target": "attribute"}
 _NODE_FACTS = ("id", "name", "os", "arch")
 _NODE_ATTRIBUTE = re.compile(r"node\.(?:labels\.[^\s]{1,128}|(?!labels$)[a-z_]{1,40})")
@@ -67,7 +67,7 @@ def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ..
                 name, number = f"{check.type.value}-{number}", number + 1
             check = msgspec.structs.replace(check, name=name)
         elif check.name in taken:
-            table.error("name", f"another check of the group is called {shown(check.name)}")
+            table.error("name", f"the group already has a check named {shown(check.name)}")
         taken.add(check.name)
         checks.append(check)
     return tuple(checks)
@@ -103,25 +103,25 @@ def _validate_exec_check(table: Table, check: CheckSpec) -> None:
         table.error("command", "is required by an exec check", 'write ["pg_isready", "-q"]')
     for key in ("port", "path"):
         if table.has(key):
-            table.error(key, "an exec check runs a command and has none")
+            table.error(key, "is not supported for exec checks")
 
 
 def _validate_port_check(
     table: Table, check: CheckSpec, ports: dict[str, PortSpec], group: Table
 ) -> None:
-    names = f"ports of the group: {', '.join(ports)}" if ports else "the group has no ports"
+    names = f"the group's ports: {', '.join(ports)}" if ports else "the group has no ports"
     if table.ok("port") and group.ok("ports"):
         if not check.port:
             table.error("port", f"is required by a {check.type.value} check", names)
         elif check.port not in ports:
             hint = table.errors.name_hint(check.port, ports) or names
-            table.error("port", f"the group has no port called {shown(check.port)}", hint)
+            table.error("port", f"the group has no port named {shown(check.port)}", hint)
         elif ports[check.port].protocol is not Protocol.TCP:
             table.error("port", f"a {check.type.value} check needs a tcp port")
     if table.has("command"):
-        table.error("command", "only exec checks run one", 'set type = "exec"')
+        table.error("command", "applies only to exec checks", 'set type = "exec"')
     if check.type is CheckType.TCP and table.has("path"):
-        table.error("path", "only http checks have one", 'set type = "http"')
+        table.error("path", "applies only to http checks", 'set type = "http"')
 
 
 # -- mounts -----------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ def read_mounts(group: Table, driver: DriverName) -> tuple[MountSpec, ...]:
     for table in tables:
         mount = _mount(table, driver)
         if mount.target and any(_is_same_place(mount, other) for other in mounts):
-            table.error("target", f"another mount of the group is at {shown(mount.target)} too")
+            table.error("target", f"the group already has a mount at {shown(mount.target)}")
         mounts.append(mount)
     for table, mount in zip(tables, mounts, strict=True):
         if mount.target:
@@ -160,13 +160,14 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
             table.error("copy_to", "must be the target of a volume that contains this file")
         elif volume.subpath:
-            table.error("copy_to", "is not possible for a mount with a subpath")
+            table.error("copy_to", "is not supported for a mount with a subpath")
         elif mount.type is MountType.FILES:
             if plain_path(volume.target) != target:
                 table.error("copy_to", "must be the same as target")
         elif is_file_volume(volume) != (plain_path(volume.target) == target):
             rule = (
-                f"the name of a volume ends in {FILE_VOLUME_SUFFIX} if, and only if, it is one file"
+                f"the volume's name must end in {FILE_VOLUME_SUFFIX} if it is a single file, and "
+                "must not otherwise"
             )
             table.error("copy_to", rule)
     elif is_file_volume(mount) and not any(volume_at(other.copy_to, [mount]) for other in mounts):
@@ -194,14 +195,12 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         table.close(synonyms)
         return stored
     if driver is DriverName.PROCESS:
-        table.error("type", "nothing but secrets and configs is mounted for a process", _NO_MOUNTS)
+        table.error("type", "the process driver can mount only secrets and configs", _NO_MOUNTS)
     has_owner = type_ in (MountType.TMPFS, MountType.VOLUME)
     owner_keys = () if has_owner else ("mode", "uid", "gid")
     for key in owner_keys:
         if table.raw(key) is not None and table.ok("type"):
-            table.error(
-                key, "only volumes, tmpfs mounts and the files of secrets and configs have one"
-            )
+            table.error(key, "applies only to volumes, tmpfs mounts, secrets and configs")
     fields = MOUNT.read_all(
         table,
         type=type_,
@@ -222,16 +221,16 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         _validate_mount_source(table, mount)
         check_mount_options(table, mount)
     if mount.size_bytes and type_ is not MountType.TMPFS and table.ok("type"):
-        table.error("size", "only tmpfs mounts have one")
+        table.error("size", "applies only to tmpfs mounts")
     if mount.exec and type_ is not MountType.TMPFS and table.ok("type"):
-        table.error("exec", "is for tmpfs mounts only")
+        table.error("exec", "applies only to tmpfs mounts")
     if mount.create and type_ is not MountType.BIND and table.ok("type"):
-        table.error("create", "only bind mounts have it: volumes are always made")
+        table.error("create", "applies only to bind mounts; volumes are created automatically")
     # The engine receives this mount as SOURCE:TARGET, so neither path may contain a colon.
     if mount.create and ":" in mount.source + mount.target:
-        table.error("create", "is not possible with a : in a path")
+        table.error("create", "cannot be used with a path that contains a colon")
     if mount.shared and not mount.is_sticky and table.ok("type"):
-        table.error("shared", "only volumes are, and bind mounts with create = true")
+        table.error("shared", "applies only to volumes and to bind mounts with create = true")
     table.close(synonyms)
     return mount
 
@@ -239,7 +238,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
 def _validate_mount_source(table: Table, mount: MountSpec) -> None:
     if mount.type is MountType.TMPFS:
         if mount.source:
-            table.error("source", "a tmpfs mount has none")
+            table.error("source", "is not supported for tmpfs mounts")
     elif not mount.source:
         table.error("source", f"is required by a {mount.type.value} mount")
     elif mount.type is MountType.BIND and not mount.source.startswith("/"):
@@ -247,11 +246,11 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
     elif mount.type is MountType.VOLUME and not VOLUME_NAME.fullmatch(mount.source):
         table.error(
             "source",
-            f"{shown(mount.source)} is not a name for a volume",
+            f"{shown(mount.source)} is not a valid volume name",
             'a path on the node needs type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
         )
     elif mount.type is MountType.VOLUME and mount.source.startswith(VOLUME_PREFIX):
-        problem = f"names that begin with {VOLUME_PREFIX} are reserved for the projects' files"
+        problem = f"names that begin with {VOLUME_PREFIX} are reserved for project files"
         table.error("source", problem, "choose another name")
     elif mount.type is MountType.VOLUME and is_copy_name(mount.source):
         problem = (
@@ -309,7 +308,7 @@ def _condition(table: Table) -> tuple[str, Operator, str | tuple[str, ...]]:
         return attribute, operator, ""
     if operator in (Operator.EXISTS, Operator.NOT_EXISTS):
         if value is not None:
-            table.error("value", f"{operator.value} takes none")
+            table.error("value", f"is not allowed with {operator.value}")
         return attribute, operator, ""
     if operator in (Operator.IN, Operator.NOT_IN):
         return attribute, operator, _values(table, operator)
@@ -318,7 +317,7 @@ def _condition(table: Table) -> tuple[str, Operator, str | tuple[str, ...]]:
         return attribute, operator, ""
     text = as_text(value)
     if text is None:
-        hint = 'for several values write operator = "in"' if isinstance(value, list) else ""
+        hint = 'to match several values, set operator = "in"' if isinstance(value, list) else ""
         table.error("value", f"must be text or a number, not {kind(value)}", hint)
     elif problem := text_problem(text):
         table.error("value", problem)
@@ -341,7 +340,7 @@ def _values(table: Table, operator: Operator) -> tuple[str, ...]:
             table.errors.add(path, problem)
         values.append(text or "")
     if not values and table.ok("value"):
-        table.error("value", "must name at least one value")
+        table.error("value", "must contain at least one value")
     return tuple(values)
 
 

@@ -51,7 +51,9 @@ SCHEDULE_NICKNAMES = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-SCHEDULE_ACCEPTED = "write minute hour day month weekday: 0 3 * * MON is every Monday at 3:00"
+SCHEDULE_ACCEPTED = (
+    "write minute, hour, day, month and weekday; for example, 0 3 * * MON is every Monday at 3:00"
+)
 
 _SYNONYMS = {"group": "groups", "kind": "type", "id": "name", "tasks": "groups", "labels": "meta"}
 
@@ -74,12 +76,10 @@ def parse_tree(tree: object) -> JobSpec:
     size = len(msgspec.json.encode(spec))
     rest = size - sum(len(msgspec.json.encode(group.env)) for group in spec.groups.values())
     if size > JOB_BYTES_MAX:
-        errors.add(
-            "", f"the job is {size} bytes long, encoded; at most {JOB_BYTES_MAX} are accepted"
-        )
+        errors.add("", f"the encoded job is {size} bytes; the maximum is {JOB_BYTES_MAX}")
     elif rest > PLAIN_JOB_BYTES_MAX:
-        problem = f"the job is {rest} bytes long, encoded without its variables"
-        errors.add("", f"{problem}; at most {PLAIN_JOB_BYTES_MAX} are accepted")
+        problem = f"the encoded job is {rest} bytes without its environment variables"
+        errors.add("", f"{problem}; the maximum is {PLAIN_JOB_BYTES_MAX}")
     errors.raise_if_any()
     return spec
 
@@ -116,7 +116,7 @@ def _meta(table: Table) -> dict[str, str]:
     for key, value in table.entries(META_MAX, "entries"):
         text = as_text(value)
         if problem := text_problem(key, chars_max=META_KEY_CHARS_MAX):
-            table.error(key, f"as a name {problem}")
+            table.error(key, f"the key {problem}")
         elif text is None:
             table.error(key, f"must be text, not {kind(value)}")
         elif problem := text_problem(text, lines=True):
@@ -132,7 +132,7 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         return None
     if type_ is not JobType.CRON:
         if has_cron:
-            root.error("cron", f'only jobs of type = "cron" have one, not {type_.value}')
+            root.error("cron", f'applies only to jobs of type "cron", not {type_.value}')
         return None
     if not has_cron:
         root.error(
@@ -148,7 +148,9 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         table.error("schedule", problem, SCHEDULE_ACCEPTED)
     if table.ok("timezone") and not _is_timezone(cron.timezone):
         table.error(
-            "timezone", f"{shown(cron.timezone)} is not known", _near_timezone(cron.timezone)
+            "timezone",
+            f"{shown(cron.timezone)} is not a known time zone",
+            _near_timezone(cron.timezone),
         )
     table.close({"cron": "schedule", "expression": "schedule", "time_zone": "timezone"})
     return cron
@@ -169,14 +171,14 @@ def _schedule_problem(schedule: str) -> str:
         try:
             CronSim(" ".join(alone), start)
         except (CronSimError, AssertionError, TypeError, ValueError):
-            return f"{shown(schedule)} is not a schedule: its {name} cannot be {shown(field)}"
+            return f"{shown(schedule)} is not a valid schedule: the {name} cannot be {shown(field)}"
     try:
         next(CronSim(schedule, start))
     except (CronSimError, StopIteration):
-        return f"{shown(schedule)} never comes: no month has such a day"
+        return f"{shown(schedule)} would never run: that date does not exist"
     # cronsim 2.8 raises these errors for fields such as "1L,2" or "5L/2"
     except (AssertionError, TypeError, ValueError):
-        return f"{shown(schedule)} is not a schedule"
+        return f"{shown(schedule)} is not a valid schedule"
     return ""
 
 
@@ -188,7 +190,7 @@ def _near_timezone(name: str) -> str:
     if not near:
         ends = [zone for zone in known if zone.rpartition("/")[2].lower() == name.lower()]
         near = ends[:1]
-    return f"did you mean `{near[0]}`?" if near else "write UTC, Europe/Berlin, …"
+    return f"did you mean `{near[0]}`?" if near else "write a name such as UTC or Europe/Berlin"
 
 
 def _is_timezone(name: str) -> bool:
@@ -213,12 +215,12 @@ def _groups(
     groups: dict[str, GroupSpec] = {}
     for name, tree in table.entries(GROUPS_MAX, "groups"):
         if not NAME.fullmatch(name):
-            table.error(name, "is not a name for a group", NAME_ACCEPTED)
+            table.error(name, "is not a valid group name", NAME_ACCEPTED)
             continue
         tables[name] = table.inner(name, tree)
         groups[name] = read_group(tables[name], type_)
     if not root.has("groups") or (root.ok("groups") and not groups and table.is_empty):
-        root.error("groups", "at least one is required", "write [groups.NAME]")
+        root.error("groups", "at least one group is required", "add a [groups.NAME] table")
     _check_limits(groups, table)
     _check_fixed_ports(groups, table)
     _check_unique_names(groups, tables)
@@ -234,21 +236,23 @@ def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
         group.autoscale.max if group.autoscale else group.count for group in groups.values()
     )
     if count > COUNT_MAX:
-        table.errors.add(table.path, f"have {count} tasks in all; at most {COUNT_MAX} are accepted")
+        table.errors.add(table.path, f"have {count} tasks in total; the maximum is {COUNT_MAX}")
     rules: list[Constraint | Affinity] = []
     for group in groups.values():
         rules += [*group.placement.constraints, *group.placement.affinities]
     if len(rules) > CONDITIONS_MAX:
         table.errors.add(
             table.path,
-            f"have {len(rules)} constraints and affinities in all; at most {CONDITIONS_MAX} are accepted",
+            f"have {len(rules)} constraints and affinities in total; the maximum is {CONDITIONS_MAX}",
         )
     matched = {
         str(condition.value) for condition in rules if condition.operator is Operator.MATCHES
     }
     if sum(map(patterns.steps_of, sorted(matched))) > patterns.STEPS_MAX:
         table.errors.add(
-            table.path, "have patterns that are too large together", "repeat less, or use =="
+            table.path,
+            "have patterns that are too large in total",
+            "use fewer repetitions, or use ==",
         )
 
 
@@ -265,17 +269,17 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
             name = f"{table.path}.{group_name}.{port_name}"
             path = f"{table.at(group_name)}.ports.{port_name}"
             for key, number, hint in (
-                ("host", port.host, "leave host out, and the scheduler picks a free one"),
+                ("host", port.host, "remove host to let the scheduler pick a free port"),
                 ("publish", port.publish, "publish another port"),
             ):
                 numbers = port.numbers(number)
                 clash = next((n for n in numbers if (n, port.protocol) in owners), 0)
                 owner = owners.get((clash, port.protocol))
                 if owner == name:
-                    hint = "leave host out: a published port is there on every node"
-                    table.errors.add(f"{path}.{key}", "is its host port too", hint)
+                    hint = "remove host: a published port is already open on every node"
+                    table.errors.add(f"{path}.{key}", "is the same as the host port", hint)
                 elif owner:
-                    taken = f"{clash}/{port.protocol.value} is taken by {owner}"
+                    taken = f"{clash}/{port.protocol.value} is already used by {owner}"
                     table.errors.add(f"{path}.{key}", taken, hint)
                 else:
                     owners.update({(n, port.protocol): name for n in numbers})
@@ -296,9 +300,9 @@ def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) 
             for value in wanted:
                 owner = owners.setdefault(value, name)
                 if owner != name:
-                    tables[name].error(key, f"{value} leads to group {owner} already")
+                    tables[name].error(key, f"{value} is already used by group {owner}")
                 elif value == name and key == "aliases":
-                    tables[name].error(key, f"{value} is the group's own name", "leave it out")
+                    tables[name].error(key, f"{value} is the group's own name", "remove it")
 
 
 def _check_dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) -> None:
@@ -310,15 +314,15 @@ def _check_dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], 
             if other_job and other_job != job:
                 continue  # only the cluster can check that another job exists
             if target == name:
-                tables[name].error("depends_on", "names the group itself")
+                tables[name].error("depends_on", "a group cannot refer to itself")
             elif target not in groups:
-                known = f"groups of this job: {', '.join(groups)}"
+                known = f"the job's groups: {', '.join(groups)}"
                 hint = tables[name].errors.name_hint(target, groups) or known
-                tables[name].error("depends_on", f"the job has no group called {target}", hint)
+                tables[name].error("depends_on", f"the job has no group named {target}", hint)
             else:
                 edges[name].append(target)
     if cycle := _find_cycle(edges):
-        tables[cycle[0]].error("depends_on", f"is a cycle: {' → '.join(cycle)}")
+        tables[cycle[0]].error("depends_on", f"forms a cycle: {' → '.join(cycle)}")
 
 
 def _check_service_references(
@@ -353,26 +357,30 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
             continue
         partner, problem, hint = groups.get(group.partner), "", ""
         if partner is None:
-            problem = f"the job has no group called {group.partner}"
+            problem = f"the job has no group named {group.partner}"
             hint = tables[name].errors.name_hint(group.partner, groups, f"{PARTNER_MODE}:")
         elif group.partner == name:
-            problem = "names the group itself"
+            problem = "a group cannot refer to itself"
         elif partner.driver is DriverName.PROCESS or partner.docker.network_mode == "host":
-            problem = f"{group.partner} has the network of its host"
+            problem = f"{group.partner} uses the host's network"
             hint = 'write "host" here too'
         elif partner.partner:
-            problem = f"{group.partner} has the network of {partner.partner}"
+            problem = f"{group.partner} shares the network of {partner.partner}"
             hint = f'write "{PARTNER_MODE}:{partner.partner}"'
         elif group.everywhere != partner.everywhere:
             lone = name if group.everywhere else group.partner
-            problem = f"of the two, only {lone} runs on every node"
-            hint = "each task has the network of the one beside it: write everywhere = true in both"
+            problem = f"{lone} runs on every node, but the other group does not"
+            hint = (
+                "set everywhere = true in both groups, because their tasks share networks in pairs"
+            )
         elif group.autoscale or partner.autoscale:
             problem = f"{name if group.autoscale else group.partner} is autoscaled"
-            hint = "each task has the network of the one in its slot: give both a fixed count"
+            hint = "give both groups a fixed count, because their tasks share networks in pairs"
         elif group.count > partner.count:
-            problem = f"the group has {group.count} tasks, and {group.partner} has {partner.count}"
-            hint = "each task has the network of the one in its slot: give both the same count"
+            problem = (
+                f"the group has {group.count} tasks, but {group.partner} has only {partner.count}"
+            )
+            hint = "give both groups the same count, because their tasks share networks in pairs"
         if problem:
             path = f"{tables[name].at('docker')}.network_mode"
             tables[name].errors.add(path, problem, hint)

@@ -26,8 +26,8 @@ WIDTH = 96
 # the section that gets no heading, because its entries are shown inline under [placement]
 CONDITIONS = "groups.X.placement.affinities[]"
 INTRO = """\
-# A job file with every key. To use one, remove the # in front of it, and in front of its [heading].
-# The values are the defaults, or examples where there is none. `cube job validate FILE` checks them."""
+# A job file with every key. To use a key, uncomment it and its [heading].
+# Values are defaults, or examples if a key has no default. Check with `cube job validate FILE`."""
 # The lines of the template that are not commented out, keyed by table. They define the program to
 # run and its port.
 _UNCOMMENTED = {

@@ -39,7 +39,11 @@ def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> Jo
             groups[name] = _leased(groups[name], tables[name], declared)
     for name, table in tables.items():
         if table.has("lost_after") and not groups[name].is_leased and table.ok("on_partition"):
-            table.error("lost_after", 'requires on_partition = "stop"', "add it, or leave this out")
+            table.error(
+                "lost_after",
+                'requires on_partition = "stop"',
+                "set on_partition, or remove lost_after",
+            )
     return replace(job, groups=groups)
 
 
@@ -47,9 +51,9 @@ def _leased(group: GroupSpec, table: Table, declared: DeclaredSet) -> GroupSpec:
     if table.has("on_partition") and table.ok("on_partition") and not group.is_leased:
         table.error(
             "on_partition",
-            f'conflicts with max_loss of volume {min(declared.automatic)}, which needs "stop": a '
-            "task that keeps running unseen would be a second writer",
-            "leave it out",
+            f'conflicts with max_loss of volume {min(declared.automatic)}, which requires "stop": '
+            "a task that keeps running on an unreachable node would be a second writer",
+            "remove it",
         )
     if not table.has("lost_after"):
         after_ms = max(options.failover_after_ms for options in declared.automatic.values())
@@ -66,12 +70,14 @@ def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None
         group = job.groups[group_name]
         if job.is_everywhere(group):
             problem = (
-                f"cannot cover group {group_name}, which has a task and a volume on every node"
+                f"cannot protect group {group_name}, which has a task and a volume on every node"
             )
-            errors.add(path, problem, "leave it out")
+            errors.add(path, problem, "remove it")
         for mount in group.mounts:
             if mount.is_sticky and mount.type is not MountType.VOLUME:
-                problem = f"cannot cover {mount.source}, which group {group_name} keeps on its host"
+                problem = (
+                    f"cannot protect {mount.source}, which group {group_name} stores on its host"
+                )
                 errors.add(path, problem, "use a named volume instead")
 
 
@@ -80,16 +86,25 @@ def _database_problems(job: JobSpec, declared: DeclaredSet) -> Iterator[tuple[st
     name, group = declared.groups[0], job.groups[declared.groups[0]]
     if len(declared.groups) > 1:
         others = ", ".join(declared.groups)
-        yield f"can follow only one group, but {others} share volumes or a network", "separate them"
+        yield (
+            f"supports only one group, but {others} share volumes or a network",
+            "give each group its own volumes and network",
+        )
     elif others := ", ".join(one for one in declared.volumes if one != declared.databases[0]):
         hint = "mount the project's files read-only, and keep other data in another service"
         yield f"would not copy {others}, which group {name} also writes to", hint
     elif job.type is not JobType.SERVICE or group.one_shot or group.driver != DriverName.DOCKER:
-        yield f"needs a service that runs in a container, which {name} is not", "use an interval"
+        yield (
+            f"requires {name} to be a service that runs in a container",
+            "set standby to an interval instead",
+        )
     elif group.docker.network_mode:
-        yield f"cannot reach group {name}, which has a network mode", "remove network_mode"
+        yield f"cannot reach group {name}, which sets network_mode", "remove network_mode"
     elif unsafe := _UNSAFE_OPTION.search(" ".join(group.command)):
-        yield f"cannot keep every commit with {unsafe[0]}", f"remove it from the command of {name}"
+        yield (
+            f"cannot guarantee that no commit is lost with {unsafe[0]}",
+            f"remove it from the command of {name}",
+        )
 
 
 def _check_interval(declared: DeclaredSet, errors: Errors) -> None:
@@ -97,10 +112,16 @@ def _check_interval(declared: DeclaredSet, errors: Errors) -> None:
     interval_ms = declared.interval_ms(INTERVAL_MS_MIN)
     for name, options in declared.automatic.items():
         if options.standby_ms == 0:
-            errors.add(_path(name, "max_loss"), 'conflicts with standby = "off"', "leave one out")
+            errors.add(
+                _path(name, "max_loss"), 'conflicts with standby = "off"', "remove one of them"
+            )
         elif options.max_loss_ms < (own_ms := options.standby_ms or interval_ms):
             problem = f"must be at least the standby's interval, {exact_duration(own_ms)}"
-            errors.add(_path(name, "max_loss"), problem, "raise it, or shorten standby")
+            errors.add(
+                _path(name, "max_loss"),
+                problem,
+                "increase max_loss, or shorten the standby interval",
+            )
 
 
 def _path(volume: str, key: str) -> str:

@@ -28,11 +28,11 @@ def read_stored_mount(table: Table, type_: MountType, driver: DriverName) -> Mou
     """Read a secret or config mount. The caller must close the table."""
     source = table.text("source", pattern=NAME, accepted=NAME_ACCEPTED)
     if not table.has("source"):
-        table.error("source", f"is required: the name of a {KIND_OF_MOUNT[type_].value}")
+        table.error("source", f"is required and must be the name of a {KIND_OF_MOUNT[type_].value}")
     if table.raw("read_only") is False:
-        table.error("read_only", "secrets and configs are always read-only", "leave it out")
+        table.error("read_only", "secrets and configs are always read-only", "remove it")
     if table.has("size"):
-        table.error("size", "only tmpfs mounts have one")
+        table.error("size", "applies only to tmpfs mounts")
     return MountSpec(
         type=type_,
         target=_target(table, type_, driver, source),
@@ -53,23 +53,25 @@ def _target(table: Table, type_: MountType, driver: DriverName, source: str) -> 
         if not _FILE.fullmatch(target):
             table.error(
                 "target",
-                "a process sees the node's own files: only a plain name is possible",
-                f"leave it out, or write a name; the file is in ${VARIABLE[type_]}",
+                "must be a plain file name, because a process uses the node's file system",
+                f"remove it, or write a file name; the file is placed in ${VARIABLE[type_]}",
             )
         return target
     if not target.startswith("/"):
         if not _FILE.fullmatch(target):
-            table.error("target", f"{shown(target)} is neither a path from / nor a plain name")
+            table.error(
+                "target", f"{shown(target)} is neither an absolute path nor a plain file name"
+            )
         return f"{DIRECTORY[type_]}/{target}"
     if not _PATH.fullmatch(target) or not {".", ".."}.isdisjoint(target.split("/")):
-        table.error("target", "must be the path of a file, from / and without .. in it")
+        table.error("target", "must be an absolute file path without ..")
     return reject_kernel_path(table, "target", target)
 
 
 def reject_kernel_path(table: Table, key: str, path: str) -> str:
     """Return `path`, or record an error and return "" if it leads into /proc."""
     if is_proc_path(path):
-        table.error(key, f"{shown(path)} is the kernel's, not the container's")
+        table.error(key, f"{shown(path)} is reserved for the kernel")
         return ""
     return path
 
@@ -78,13 +80,13 @@ def _mode(table: Table, default: int) -> int:
     value = table.raw("mode")
     if value is None:
         return default
-    accepted = 'write it as chmod takes it: "0400"'
+    accepted = 'write an octal mode such as "0400"'
     if not isinstance(value, str):
         table.error("mode", f"must be text, not {kind(value)}", accepted)
     elif not _MODE.fullmatch(value):
         table.error("mode", f"{shown(value)} is not accepted", accepted)
     elif int(value, 8) & 0o444 == 0:
-        table.error("mode", "would let nobody read it", accepted)
+        table.error("mode", "would make the file unreadable", accepted)
     else:
         return int(value, 8)
     return default

@@ -42,7 +42,7 @@ def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
         if name not in names:
             near = difflib.get_close_matches(name[:32], sorted(names), n=1)
             hint = f"did you mean `{near[0]}`?" if near else ", ".join(sorted(names))
-            table.error(name, f"is not a limit of the {driver.value} driver", hint)
+            table.error(name, f"is not a limit that the {driver.value} driver supports", hint)
         elif isinstance(value, dict):
             inner = table.inner(name, value)
             soft = ULIMIT.read(inner, "soft", 0)
@@ -50,7 +50,7 @@ def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
             if not inner.has("soft"):
                 inner.error("soft", "is required")
             elif hard != -1 and (soft > hard or soft == -1) and inner.ok("soft", "hard"):
-                inner.error("soft", f"{soft} is more than hard = {hard}", "-1 means unlimited")
+                inner.error("soft", f"{soft} is greater than hard = {hard}", "-1 means unlimited")
             inner.close()
             limits.append(Ulimit(name, soft, hard))
         else:

@@ -84,13 +84,13 @@ def reverted_edits(edits: Sequence[str], old: JobSpec, new: JobSpec) -> list[str
 def _describe_revert(change: SpecChange) -> str:
     """Describe a reverted edit, omitting variable values because they may be long or sensitive."""
     if change.old is None:
-        return "was removed by cube update; this version has it again"
+        return "was removed by cube update; this version restores it"
     if change.new is None:
-        return "was set by cube update; this version does not have it"
+        return "was set by cube update; this version removes it"
     old, new = (_value(change.path, value) for value in (change.old, change.new))
     if ".env." in change.path or not old or not new:
-        return "was changed by cube update; this version has another value"
-    return f"was set to {old} by cube update; this version has {new}"
+        return "was changed by cube update; this version sets a different value"
+    return f"was set to {old} by cube update; this version sets it to {new}"
 
 
 def _value(path: str, value: object) -> str:

@@ -202,7 +202,7 @@ class Duration(ValueType):
     def describe(self) -> str:
         if not self.lowest_ms:
             return "duration"
-        return f"duration from {units.format_duration(self.lowest_ms)}"
+        return f"duration, at least {units.format_duration(self.lowest_ms)}"
 
 
 class Size(ValueType):
@@ -249,7 +249,7 @@ class Cores(ValueType):
 class Texts(ValueType):
     """A list of strings. The strings may contain line breaks if `lines` is true."""
 
-    description = "list of texts"
+    description = "list of strings"
 
     items_max: int
     pattern: re.Pattern[str] | None = None

@@ -119,8 +119,8 @@ VOLUME = Section(
             description="table",
         ),
         default_varies=True,
-        help="For how many days, weeks and months the first backup of each is kept. A shorter "
-        "retention applies only to new backups.",
+        help="The number of days, weeks and months for which the first backup of each period is "
+        "kept. A shorter retention applies only to new backups.",
     ),
     Key(
         "pause_max",
@@ -133,7 +133,7 @@ VOLUME = Section(
         "before",
         type=Texts(
             ARGV_MAX,
-            accepted='write the words of the command: ["redis-cli", "save"]',
+            accepted='write the command as a list: ["redis-cli", "save"]',
             lines=True,
             bytes_max=ARGV_BYTES_MAX,
         ),
@@ -150,8 +150,8 @@ VOLUME = Section(
         inline=True,
         type=_Standby(INTERVAL_MS_MIN),
         help="The time between copies to another host, from which the volume can be failed over. "
-        f"At most {format_duration(INTERVAL_MS_MAX)}. With `postgres`, PostgreSQL replicates every "
-        "commit, and the volume fails over by itself without losing any.",
+        f"At most {format_duration(INTERVAL_MS_MAX)}. With `postgres`, PostgreSQL replicates "
+        "every commit, and the volume fails over automatically without losing commits.",
         example='"1m"',
         default_note="the cluster's `volume_standby`",
     ),
@@ -160,9 +160,9 @@ VOLUME = Section(
         field="max_loss_ms",
         type=Duration(INTERVAL_MS_MIN),
         nullable=True,
-        help="Fail over without asking if the standby's copy is at most this far behind. The "
-        "volume's tasks then stop when their node has no leader for `lost_after`. From the "
-        f"standby's interval to {format_duration(MAX_LOSS_MS_MAX)}.",
+        help="Fail over automatically if the standby's copy is at most this far behind. The "
+        "volume's tasks then stop when their node has no leader for `lost_after`. Must be between "
+        f"the standby's interval and {format_duration(MAX_LOSS_MS_MAX)}.",
         example='"5m"',
     ),
     Key(
@@ -170,19 +170,19 @@ VOLUME = Section(
         field="failover_after_ms",
         type=Duration(POSTGRES_FAILOVER_AFTER_MS),
         applies=lambda options: options.is_automatic,
-        help="How long the volume's node must be silent before an automatic failover. At most "
-        f"{format_duration(FAILOVER_AFTER_MS_MAX)}, and with `max_loss` at least "
+        help="How long the volume's node must be unreachable before an automatic failover. At "
+        f"most {format_duration(FAILOVER_AFTER_MS_MAX)}, and with `max_loss` at least "
         f"{format_duration(FAILOVER_AFTER_MS_MIN)}. For `postgres`, the default is "
         f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}.",
         needs='max_loss = "5m"',
     ),
     defaults=VolumeOptions(),
-    intro="Options for the named volume `X`, which a group must mount. Changing them restarts no "
-    "task, unless its `on_partition` or `lost_after` changes as a result. Volumes that are copied "
-    "together get the shortest intervals and the longest retention of any of them, so their backups "
-    "or their standby stop only if all of them are `off`. They also fail over together, with the "
-    "smallest `max_loss` and the longest `failover_after`, but only if every job that uses them "
-    "sets `max_loss`.",
+    intro="Options for the named volume `X`, which a group must mount. Changing them does not "
+    "restart a task, unless its `on_partition` or `lost_after` changes as a result. Volumes that "
+    "are copied together get the shortest intervals and the longest retention of any of them, so "
+    "their backups or their standby stop only if all of them are `off`. They also fail over "
+    "together, with the smallest `max_loss` and the longest `failover_after`, but only if every "
+    "job that uses them sets `max_loss`.",
 )
 
 
@@ -197,7 +197,10 @@ def read_volumes(table: Table, groups: Mapping[str, GroupSpec]) -> dict[str, Vol
     volumes = {}
     for name, tree in table.entries(VOLUMES_MAX, "volumes"):
         if name not in mounted:
-            hint = table.errors.name_hint(name, mounted) or "write the `source` of a volume mount"
+            hint = (
+                table.errors.name_hint(name, mounted)
+                or "use the `source` of a volume mount as the name"
+            )
             table.error(name, "no group mounts this volume", hint)
         elif (options := _options(table.inner(name, tree))) != VOLUME.defaults:
             volumes[name] = options
@@ -222,15 +225,15 @@ def _options(table: Table) -> VolumeOptions:
         hint = "without max_loss, Cube fails over only when you run cube volume failover"
         table.error("failover_after", "requires max_loss", hint)
     if options.before and not options.before[0]:
-        table.error("before", "must begin with a program")
+        table.error("before", "must start with a program name")
     table.close(_SYNONYMS)
     return options
 
 
 def _for_postgres(table: Table, options: VolumeOptions) -> VolumeOptions:
     if options.max_loss_ms:
-        problem = f'conflicts with standby = "{POSTGRES}", which loses no commit'
-        table.error("max_loss", problem, "leave it out")
+        problem = f'conflicts with standby = "{POSTGRES}", which never loses commits'
+        table.error("max_loss", problem, "remove it")
     is_set = table.has("failover_after")
     after_ms = options.failover_after_ms if is_set else POSTGRES_FAILOVER_AFTER_MS
     return replace(options, is_postgres=True, failover_after_ms=after_ms, max_loss_ms=0)

@@ -166,7 +166,7 @@ def _decompress_zstd(data: bytes) -> bytes:
         try:
             return subprocess.check_output(["zstd", "-dc"], input=data)
         except FileNotFoundError:
-            why = "neither the program zstd nor the library zstandard is installed"
+            why = "neither the zstd program nor the zstandard library is installed"
             raise BuildError("cannot unpack Python", why, "sudo apt-get install -y zstd") from None
     return zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True).read()
 
@@ -177,7 +177,7 @@ def _debian_data(package: bytes) -> bytes:
         import lzma
     except ImportError:
         why = "this Python was built without the lzma module"
-        hint = "uv tool install --managed-python --force .    in Cube's clone"
+        hint = "uv tool install --managed-python --force .    in a clone of Cube"
         raise BuildError("cannot unpack a package from Debian", why, hint) from None
     start, size = _AR_MAGIC_BYTES, 0
     for _ in range(3):

@@ -35,7 +35,7 @@ def executable_for(architecture: Architecture, report: Report = lambda _: None) 
         raise BuildError(
             "cannot build the hosts' executable",
             f"{error.filename or 'the cache'}: {error.strerror or error}",
-            "set XDG_CACHE_HOME to a directory of yours with 300 MB free",
+            "set XDG_CACHE_HOME to a writable directory with 300 MB free",
         ) from None
     return path
 
@@ -46,7 +46,7 @@ def _own_executable(architecture: Architecture) -> Path:
     if staging.build_name(architecture) != cube.BUILD:
         why = f"this cube is the executable for {cube.BUILD}, and cannot build others"
     elif not os.path.isfile(program):
-        why = "this cube runs from an unpacked copy, whose executable is not here"
+        why = "this cube runs from an unpacked copy, and the original executable is missing"
     else:
         return Path(program)
     raise BuildError(

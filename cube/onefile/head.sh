@@ -96,9 +96,9 @@ system=$(uname -sm 2>/dev/null)
 case $system in
   "" | "Linux $machine") ;;
   Linux*) [ -n "${QEMU_LD_PREFIX-}" ] || fail "$0 is for $machine hosts" "this host is ${system#* }" \
-    "cube host add HOST    on your laptop, picks the right file; scripts/build makes those for x86_64 and aarch64" ;;
+    "cube host add HOST    on your laptop, to install the right file; scripts/build builds for x86_64 and aarch64" ;;
   *) fail "$0 is for Linux hosts" "this machine runs ${system%% *}" \
-    "pipx install .    in a clone of Cube, installs the command on a laptop" ;;
+    "pipx install .    in a clone of Cube, to install the command on a laptop" ;;
 esac
 has=$(wc -c <"$0")
 [ "$has" -eq $size ] || fail "$0 is incomplete" "it has $((has)) of $size bytes" "copy it again"
@@ -121,4 +121,4 @@ done
 if command -v gzip >/dev/null && ! tail -n +$lines "$0" | gzip -t 2>/dev/null; then
   fail "$0 is damaged" "" "copy it again"
 fi
-fail "cube cannot unpack itself" "$reasons" "CUBE_PROGRAMS=DIRECTORY cube …, with 200 MB free and not mounted noexec"
+fail "cube cannot unpack itself" "$reasons" "set CUBE_PROGRAMS to a directory that has 200 MB free and is not mounted noexec"

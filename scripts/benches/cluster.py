@@ -218,7 +218,9 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--starts", type=int, default=5)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--deaths", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=20.0, help="of idleness and of API load")
+    parser.add_argument(
+        "--seconds", type=float, default=20.0, help="duration of the idle and API load phases"
+    )
     options = parser.parse_args(args)
     parts = options.only or PARTS
     result: dict[str, Any] = {}

@@ -79,13 +79,19 @@ def wave(node: Node, count: int, payload: bytes) -> dict[str, Any]:
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench connections", description=__doc__)
-    parser.add_argument("--silent", type=int, default=2_000, help="connections with half a header")
-    parser.add_argument("--bodies", type=int, default=600, help="bodies of 1 MiB that never end")
+    parser.add_argument(
+        "--silent", type=int, default=2_000, help="connections that send half a header"
+    )
+    parser.add_argument(
+        "--bodies", type=int, default=600, help="requests whose 1 MiB body is never completed"
+    )
     options = parser.parse_args(args)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if max(options.silent, options.bodies) + SPARE_FILES > hard:
-        parser.error(f"this shell may open {hard} files: fewer connections, or ulimit -n")
+        parser.error(
+            f"the open file limit is {hard}; use fewer connections, or raise it with ulimit -n"
+        )
     with tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
         cluster = TestCluster(
             Path(directory), {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True

@@ -190,12 +190,20 @@ def measure(host: str, args: argparse.Namespace) -> dict[str, Any]:
 
 def main(arguments: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench docker_start", description=__doc__)
-    parser.add_argument("--singles", type=int, default=5, help="starts of one task, each way")
-    parser.add_argument("--tasks", type=int, default=20, help="in one job (the target's are 100)")
-    parser.add_argument("--rounds", type=int, default=1, help="of that job, each way")
-    parser.add_argument("--nodes", type=int, default=3, help="of the cluster, all on one engine")
     parser.add_argument(
-        "--in-flight", type=int, help="starts at once without Cube; by default 8 for each node"
+        "--singles", type=int, default=5, help="single-task starts, with and without Cube"
+    )
+    parser.add_argument(
+        "--tasks", type=int, default=20, help="tasks in the large job (the target assumes 100)"
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=1, help="runs of the large job, with and without Cube"
+    )
+    parser.add_argument(
+        "--nodes", type=int, default=3, help="nodes in the cluster, which share one engine"
+    )
+    parser.add_argument(
+        "--in-flight", type=int, help="concurrent starts without Cube (default: 8 per node)"
     )
     args = parser.parse_args(arguments)
     args.in_flight = args.in_flight or IN_FLIGHT * args.nodes

@@ -217,7 +217,9 @@ async def compare(seconds: float = SECONDS, *, has_tls: bool = True) -> dict[str
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench etcd", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="of each measurement")
-    parser.add_argument("--plain", action="store_true", help="without TLS between members")
+    parser.add_argument(
+        "--seconds", type=float, default=SECONDS, help="duration of each measurement"
+    )
+    parser.add_argument("--plain", action="store_true", help="disable TLS between members")
     options = parser.parse_args(args)
     return asyncio.run(compare(options.seconds, has_tls=not options.plain))

@@ -3,7 +3,7 @@
     scripts/tools/conda-programs
     scripts/bench everyday --systems cube1 compose --only change logs
 
-It needs the packages of .ci/install, and wrk for the row `http`. Progress and a table of medians go
+It needs the packages from .ci/install, and wrk for the `http` row. Progress and a table of medians go
 to stderr. Compare cube1 (one host) with compose, and cube3 (three hosts) with swarm.
 
 A host is a set of namespaces with a stock Docker Engine. Every image is already on every host, and
@@ -62,18 +62,18 @@ def parse(args: list[str]) -> argparse.Namespace:
     add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     add("--only", nargs="+", choices=ROWS, metavar="ROW", help=", ".join(ROWS))
     add("--repeat", type=int, default=1, metavar="N", help="run each row except `kill` N times")
-    add("--scale", type=int, default=Sizes.scaled_replicas, help="replicas in the row `scale`")
-    add("--idle", type=int, default=Sizes.idle_containers, help="containers in the row `idle`")
-    add("--lines", type=int, default=Sizes.log_lines, help="lines in the row `logs`")
+    add("--scale", type=int, default=Sizes.scaled_replicas, help="replicas in the `scale` row")
+    add("--idle", type=int, default=Sizes.idle_containers, help="containers in the `idle` row")
+    add("--lines", type=int, default=Sizes.log_lines, help="lines in the `logs` row")
     add("--hold", action="store_true", help="keep the hosts until Ctrl-C, for profiling")
     options = parser.parse_args(args)
     options.sizes = Sizes(options.scale, options.idle, options.lines)
     if min(options.repeat, options.scale, options.lines) < 1 or options.idle < 3:
         parser.error("--repeat, --scale and --lines must be at least 1, and --idle at least 3")
     if "http" in (options.only or ROWS) and not find_program("wrk"):
-        parser.error("the row `http` needs apt-get install wrk")
+        parser.error("the `http` row needs wrk; run apt-get install wrk")
     if not (find_program("caddy") and find_program("docker-compose")):
-        parser.error("this benchmark needs the programs of scripts/tools/conda-programs")
+        parser.error("this benchmark needs more programs; run scripts/tools/conda-programs")
     programs = ("busybox", "cc", "curl", "docker", "dockerd", "docker-registry", "pgrep")
     if reason := why_missing(*programs) or why_no_hosts():
         parser.error(f"this benchmark cannot run: {reason}")

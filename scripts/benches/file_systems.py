@@ -305,7 +305,7 @@ def main(args: list[str]) -> dict[str, Any]:
     kinds = (options.soak,) if options.soak else FILE_SYSTEMS
     programs = [f"{PROGRAMS}/postgres", "rsync", *(MKFS[kind][0] for kind in kinds if kind in MKFS)]
     if os.geteuid() != 0 or not all(map(shutil.which, programs)):
-        raise SystemExit(f"needs root, and these programs: {' '.join(programs)}")
+        raise SystemExit(f"this benchmark needs root and these programs: {' '.join(programs)}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the mounts are removed
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cube-bench-")))

@@ -253,7 +253,7 @@ def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench images", description=__doc__)
     parser.add_argument("parts", nargs="*", default=PARTS, choices=PARTS)
     parser.add_argument("--times", type=int, default=5)
-    parser.add_argument("--mib", type=int, default=512, help="of the layer")
+    parser.add_argument("--mib", type=int, default=512, help="size of the layer")
     parser.add_argument("--hosts", type=int, default=10)
     options = parser.parse_args(args)
     results: dict[str, Any] = {}

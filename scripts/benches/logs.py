@@ -224,9 +224,21 @@ command = ["sh", "-c", "yes {text} | head -n {lines}"]
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench logs", description=__doc__)
     parser.add_argument("--times", type=int, default=10)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of the talker")
-    parser.add_argument("--lines", type=int, default=100_000, help="read beside `docker logs`")
-    parser.add_argument("--only-docker", action="store_true", help="just that comparison")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=10.0,
+        help="how long to read from the task that writes nonstop",
+    )
+    parser.add_argument(
+        "--lines",
+        type=int,
+        default=100_000,
+        help="lines to read in the comparison with `docker logs`",
+    )
+    parser.add_argument(
+        "--only-docker", action="store_true", help="run only the comparison with `docker logs`"
+    )
     options = parser.parse_args(args)
     with engine() as host, tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
         cluster = TestCluster(Path(directory), {"DOCKER_HOST": host}, is_secure=True)

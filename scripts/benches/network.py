@@ -239,8 +239,10 @@ def node_tables() -> dict[str, Any]:
 
 def main(arguments: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench network", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=9, help="of each comparison")
-    parser.add_argument("--only", choices=PARTS, action="append", help="these parts")
+    parser.add_argument("--rounds", type=int, default=9, help="rounds of each comparison")
+    parser.add_argument(
+        "--only", choices=PARTS, action="append", help="run only this part (repeatable)"
+    )
     options = parser.parse_args(arguments)
     if reason := skip_reason():
         parser.error(reason)

@@ -230,9 +230,11 @@ def run_phases(run: Run, options: argparse.Namespace, light_directory: str) -> N
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench nodes", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=100, help="from 5 to 254, or fewer if idle")
+    parser.add_argument("--nodes", type=int, default=100, help="5 to 254; --idle-only allows fewer")
     parser.add_argument("--light", type=int, default=0, help="lightweight nodes to add")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of each CPU measurement")
+    parser.add_argument(
+        "--seconds", type=float, default=30.0, help="duration of each CPU measurement"
+    )
     parser.add_argument("--idle-only", action="store_true", help="run no tasks and kill no nodes")
     parser.add_argument("--equal", action="store_true", help="give all agents the same priority")
     parser.add_argument("--slow-gossip", action="store_true", help="gossip at a fifth of the rate")

@@ -346,7 +346,7 @@ async def until(condition: Callable[[], bool], limit_s: float = 1_800.0) -> floa
     """Wait until the condition is true, and return the monotonic time."""
     deadline = time.monotonic() + limit_s
     while not condition():
-        assert time.monotonic() < deadline, "it does not come to an end"
+        assert time.monotonic() < deadline, "the benchmark timed out"
         await asyncio.sleep(0.02)
     return time.monotonic()
 
@@ -481,7 +481,7 @@ def reads(requests: list[tuple[float, str, float]], since: float, until: float) 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="bench orchestrate")
     parser.add_argument("--sizes", default="100:10000,1000:100000,10000:1000000")
-    parser.add_argument("--during", action="store_true", help="reports from the start")
+    parser.add_argument("--during", action="store_true", help="send task reports during placement")
     given = parser.parse_args(args)
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
     results = {}

@@ -261,7 +261,7 @@ def memory_usage(nodes: int) -> dict[str, Any]:
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="bench scheduler")
     parser.add_argument("--runs", type=int, default=5)
-    parser.add_argument("--quick", action="store_true", help="fewer nodes and runs, for tests")
+    parser.add_argument("--quick", action="store_true", help="use fewer nodes and runs, for tests")
     options = parser.parse_args(args)
     sizes = (100, 1_000) if options.quick else (100, 1_000, 10_000)
     runs = 2 if options.quick else options.runs

@@ -241,7 +241,7 @@ def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench snapshot", description=__doc__)
     parser.add_argument("--tasks", type=int, default=100_000)
     parser.add_argument("--times", type=int, default=3)
-    parser.add_argument("--dir", help="where the files are; /dev/shm has no disk in it")
+    parser.add_argument("--dir", help="directory for the files; use /dev/shm to exclude disk I/O")
     options = parser.parse_args(args)
     with tempfile.TemporaryDirectory(prefix="cube-bench-", dir=options.dir) as directory:
         return asyncio.run(measure(options.tasks, Path(directory), options.times))

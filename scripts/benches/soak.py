@@ -63,7 +63,7 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument(
         "--by-the-clock",
         action="store_true",
-        help="measure collections by the clock, as was done once: on a busy host much more is frozen",
+        help="time garbage collections by wall clock, which freezes far more objects on a busy host",
     )
     options = parser.parse_args(args)
     with tempfile.TemporaryDirectory(prefix="cube-soak-") as directory:
@@ -142,4 +142,4 @@ def take_sample(node: Node, counts: Path, number: signal.Signals) -> dict[str, f
 
 
 if __name__ == "__main__":
-    raise SystemExit("scripts/bench soak")
+    raise SystemExit("run it as: scripts/bench soak")

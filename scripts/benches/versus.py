@@ -41,11 +41,11 @@ def parse(args: list[str]) -> argparse.Namespace:
     options.rows = [name for name in ROWS if name in needed or name in wanted]
     options.busybox = shutil.which("busybox", path=PATH)
     if unknown := set(wanted) - set(ROWS):
-        parser.error(f"there is no row {', '.join(sorted(unknown))}")
+        parser.error(f"unknown row: {', '.join(sorted(unknown))}")
     if not options.cube and not options.nomad:
-        parser.error("give --cube, --nomad or both")
+        parser.error("specify --cube, --nomad or both")
     if "checks" in options.rows and not options.busybox:
-        parser.error("the row `checks` needs busybox")
+        parser.error("the `checks` row needs busybox")
     if os.geteuid():
         parser.error("this benchmark needs root")
     return options

@@ -145,7 +145,7 @@ async def test_agent_configured_to_join_only_itself_fails_with_clear_error(tmp_p
             await agent.run(asyncio.Event(), lambda _: None)
     (error,) = caught.value.exceptions
     assert isinstance(error, Unavailable)
-    assert "names only this node" in str(error)
+    assert "the only join address is this node's own" in str(error)
 
 
 async def test_cancelling_agent_while_it_joins_cluster_raises_cancelled_error(

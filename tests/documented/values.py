@@ -24,8 +24,9 @@ LANGUAGES = ("toml", "yaml", "yml", "json")
 # These errors are ignored in a partial example, because the rest of the file would supply the
 # missing parts.
 _FRAGMENT_ERRORS = (
-    "is required", "at least one is required", "the job has no group called", "job x has no group",
-    "the group has no port called", "requires a tcp port",
+    "is required", "at least one is required", "at least one group is required",
+    "the job has no group named", "job x has no group", "the group has no port named",
+    "requires a tcp port",
 )  # fmt: skip
 
 

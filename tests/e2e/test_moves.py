@@ -36,7 +36,7 @@ def test_single_node_can_change_address_but_a_clone_of_the_running_node_cannot_s
     cluster.start(copy)
     assert copy.process is not None
     assert copy.process.wait(60) == 1
-    assert f"is running at {first.address}" in copy.log.read_text()
+    assert f"is already running at {first.address}" in copy.log.read_text()
 
     first.terminate()
     old_host, first.host = first.host, "127.0.0.9"

@@ -17,7 +17,9 @@ from tests.security.table import ATTACKS, Attack
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="agents that are root need root"),
+    pytest.mark.skipif(
+        os.geteuid() != 0, reason="this campaign needs root, because its agents run as root"
+    ),
 ]
 
 

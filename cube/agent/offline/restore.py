@@ -88,7 +88,7 @@ def read_saved(path: Path, keys: NodeKeys) -> Saved:
 def _load(file: BinaryIO, header: SavedHeader) -> Saved:
     state = snapshot.load(b"".join(read_state(file, header)))
     if (state.cluster_id, state.index) != (header.cluster_id, header.index):
-        raise BadPacket("its header is another state's")
+        raise BadPacket("its header belongs to a different state")
     return Saved(header, state)
 
 
@@ -132,7 +132,7 @@ def read_keys(path: Path) -> NodeKeys:
     try:
         return msgspec.json.decode(data, type=NodeKeys)
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        raise BadPacket(f"{path} holds no keys of a node") from None
+        raise BadPacket(f"{path} does not contain a node's keys") from None
 
 
 def restore(
@@ -205,7 +205,7 @@ def _check_keys(state: ClusterState, keys: NodeKeys) -> None:
             open_sealed(keys, open_envelope, CA_KEY_PURPOSE, sealed)
     except BadPacket:
         raise BadPacket(
-            "the keys are another cluster's, or of another time: they do not open this state"
+            "the keys cannot decrypt this state: they are from another cluster or another point in time"
         ) from None
 
 

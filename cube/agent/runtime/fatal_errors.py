@@ -34,10 +34,10 @@ class Ended(Unavailable):
 def removed(name: str, cluster: str, data_dir: str) -> Ended:
     """Return the error for a node that was permanently removed from its cluster."""
     return Ended(
-        f"node {name} was removed from cluster {cluster or 'of its data directory'}",
-        "a removed node cannot come back; its host can join as a new node",
+        f"node {name} was removed from cluster {cluster or '(name unknown)'}",
+        "a removed node cannot rejoin, but its host can join as a new node",
         f"rm -r {data_dir}\n"
-        "cube cluster join-token    on a node of the cluster: prints the line to paste here",
+        "cube cluster join-token    on a node of the cluster, to get the command to run here",
         EXIT_REMOVED,
     )
 
@@ -45,10 +45,10 @@ def removed(name: str, cluster: str, data_dir: str) -> Ended:
 def duplicate_identity_error(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
     """Return the error to raise when two agents have the same identity and would share one vote."""
     return Ended(
-        f"the node of this data directory is running at {place}",
-        "a copied data directory does not make a second node",
-        f"rm -r {data_dir}    to make this host a new node, which can join\n"
-        "or end the other agent first, if the node belongs here",
+        f"the node that owns this data directory is already running at {place}",
+        "a copy of a data directory cannot be used for a second node",
+        f"rm -r {data_dir}    to let this host join as a new node\n"
+        "or, to run the node on this host, stop the other agent first",
         code,
     )
 
@@ -59,24 +59,26 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
     match error:
         case EntriesLost():
             print_fatal_error(
-                "the cluster has lost entries of its log that this node has",
+                "the cluster has lost log entries that this node still has",
                 "most of the voters came back with older data, for example from a backup of their disks",
-                f"rm -r {data_dir}    to continue with the state of the others: this host can join again\n"
-                "or, to continue with the state of this node, end all other agents and run:\n"
+                f"rm -r {data_dir}    to keep the other nodes' state; then join again\n"
+                "or, to keep this node's state, stop all other agents and run:\n"
                 f"cube cluster recover --data-dir {data_dir}",
             )
             code = EXIT_REMOVED
         case DataTooOld():  # sent by another node: this node's own data was checked at start-up
             print_fatal_error(
                 "cannot follow this cluster's log",
-                f"it begins before Cube {OLDEST_RELEASE}, which this release no longer supports",
+                f"it has entries from before Cube {OLDEST_RELEASE}, which this release no longer "
+                "supports",
                 f"upgrade every other node to {OLDEST_RELEASE}, and then to this release\n"
                 f"rm -r {data_dir}    if this host has only just joined; then join again",
             )
             code = EXIT_TOO_OLD
         case TooOld():
             print_fatal_error(
-                str(error), hint="install the release of the other nodes (cube node ls -o wide)"
+                str(error),
+                hint="install the same release as the other nodes (cube node ls -o wide)",
             )
             code = EXIT_TOO_OLD
         case _:

@@ -63,7 +63,7 @@ class Changes(msgspec.Struct, frozen=True):
         if self.need_restart:
             yield f"restart the agent to apply {', '.join(self.need_restart)}"
         if self.of_cluster:
-            yield f"`cube cluster settings` changes {', '.join(self.of_cluster)}"
+            yield f"use `cube cluster settings` to change {', '.join(self.of_cluster)}"
         if self == Changes():
             yield "nothing has changed"
 

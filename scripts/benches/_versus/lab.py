@@ -56,7 +56,7 @@ def until(
         except Failed as error:
             last = f" ({error})"
         time.sleep(interval_s)
-    raise Failed(f"not within {timeout_s:g} s: {what}{last}")
+    raise Failed(f"timed out after {timeout_s:g} s waiting until {what}{last}")
 
 
 def uptime() -> float:

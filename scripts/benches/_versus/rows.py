@@ -261,7 +261,7 @@ class Bench:
         )
         took = time.monotonic() - began
         if old & {one.pid for one in self.system.processes("task")}:
-            raise Failed("the update was called successful while old tasks ran")
+            raise Failed("the update was reported as successful while old tasks were still running")
         self.record(f"update of {job.count} tasks, 2 at a time, 1 s healthy each, s", took)
 
     def node(self) -> None:

@@ -38,10 +38,10 @@ def test_remote_user_needs_no_connection_options_after_logging_in_once(
 
     unknown = laptop("--addr", node.address, "ps")
     assert unknown.returncode == 7
-    assert b"it speaks TLS" in unknown.stderr
+    assert b"it speaks HTTPS" in unknown.stderr
     assert f"cube login {node.address}".encode() in unknown.stderr
     raft = laptop("--addr", f"{node.host}:{node.raft}", "ps")
-    assert b"the port of Raft" in raft.stderr
+    assert b"the Raft port" in raft.stderr
     # If the fingerprint is unconfirmed or wrong, the token is not sent and nothing is saved.
     assert laptop("login", node.address, stdin=token).returncode == 2
     assert laptop("login", node.address, "--fingerprint", "0" * 64, stdin=token).returncode == 6

@@ -270,7 +270,7 @@ def test_refused_login_leaves_no_token_behind(hosts: Hosts, laptop: Laptop) -> N
         ("ssh://root@behind", {"one": "stranger", "two": "host"}, "IDENTIFICATION HAS CHANGED"),
         ("ssh://stranger@one", {"one": "host"}, "Permission denied"),
         ("ssh://root@down", {}, "Connection refused"),
-        ("ssh://root@one/1", {"one": "host"}, "no agent listens on the host"),
+        ("ssh://root@one/1", {"one": "host"}, "no agent is listening on the host"),
     ],
 )
 def test_failure_without_a_terminal_shows_its_cause(

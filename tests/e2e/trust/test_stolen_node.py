@@ -365,7 +365,7 @@ def test_all_keys_are_replaced_when_compromised_node_is_removed(
     # A user who missed the whole rotation gets instructions for updating the CA.
     copy.write_text(replayed(read_contents(gone.directory / "raft")).trust.ca_certificate_pem)
     refused = secure.cube(*user, "node", "ls", data_dir=nothing, code=7).stderr
-    assert "copy ca.crt from the data directory of a node" in refused
+    assert "copy ca.crt from a node's data directory" in refused
 
 
 def test_cluster_restored_from_mid_rotation_snapshot_finishes_ca_rotation(

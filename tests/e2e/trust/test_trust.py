@@ -319,7 +319,7 @@ def test_unauthenticated_clients_are_rejected_and_secrets_stay_private(secure: T
     first.kill()
     secure.is_secure = False
     assert wait_for_exit(secure.start(first)) == 1
-    assert "made without --insecure" in first.log.read_text()
+    assert "created without --insecure" in first.log.read_text()
     # All files are accessible only to their owner, and only the operator-token file contains a
     # secret.
     secrets = [
@@ -394,7 +394,7 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
     rebuilt = secure.add("n5")
     rebuilt.trusted = founders[0].directory
     secure.start(rebuilt, arguments=["--config", str(config)])
-    wait_for("it is refused", lambda: "in a cluster's first hour" in rebuilt.log.read_text())
+    wait_for("it is refused", lambda: "the cluster's first hour" in rebuilt.log.read_text())
     rebuilt.kill()
     config.write_text(f'{config.read_text()}[auth]\njoin_token = "{token}"\n')
     secure.start(rebuilt, arguments=["--config", str(config)])

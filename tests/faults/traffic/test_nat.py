@@ -127,7 +127,7 @@ def test_failed_join_names_the_remedy_and_its_token_works_once_that_is_applied()
         shutil.copytree(
             closed.directory, half_open.directory, ignore=shutil.ignore_patterns("raft")
         )
-        assert "is running at 10.99.0.2:7700" in failure_of(cluster.start(half_open), 1)
+        assert "is already running at 10.99.0.2:7700" in failure_of(cluster.start(half_open), 1)
 
 
 def is_served(agent: Agent) -> bool:

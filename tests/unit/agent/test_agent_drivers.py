@@ -205,7 +205,7 @@ def test_agent_explains_process_driver_risks_at_startup(tmp_path: Path) -> None:
         return process_driver_notice(config(tmp_path, enabled, insecure=insecure), is_root=is_root)
 
     for enabled in ("auto", "on"):
-        assert "makes him operator" in notice(enabled, is_root=False)
+        assert "become an operator" in notice(enabled, is_root=False)
         assert "operator" not in notice(enabled, is_root=True)
         assert notice(enabled, is_root=False, insecure=True) == ""
     for is_root in (True, False):

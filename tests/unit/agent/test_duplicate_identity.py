@@ -50,7 +50,7 @@ def test_agent_exits_when_another_agent_registers_with_its_node_id() -> None:
         await asyncio.sleep(0.01)
         assert not watching.done()
         commit(feed, c.RegisterNode(THERE))
-        with pytest.raises(Ended, match="is running at") as ended:
+        with pytest.raises(Ended, match="is already running at") as ended:
             await asyncio.wait_for(watching, 10)
         assert ended.value.code == EXIT_REMOVED
         registering.cancel()

@@ -100,7 +100,7 @@ def test_bind_and_advertise_addresses_are_derived_from_flags_and_host_addresses(
 @pytest.mark.parametrize(
     ("flags", "problem", "hint"),
     [
-        ({"advertise": "ITS-ADDRESS"}, "cannot find the address of ITS-ADDRESS", "10.0.0.2"),
+        ({"advertise": "ITS-ADDRESS"}, "cannot resolve ITS-ADDRESS", "10.0.0.2"),
         ({"advertise": "10.0.0.9"}, "10.0.0.9 is not an address of this host", "--bind 0.0.0.0"),
         (
             {"advertise": "10.0.0.9", "home": "10.0.0.2"},
@@ -120,20 +120,24 @@ def test_bind_and_advertise_addresses_are_derived_from_flags_and_host_addresses(
             "--bind 0.0.0.0",
         ),
         ({"bind": "203.0.113.9"}, "203.0.113.9 is not an", "--advertise 10.0.0.2"),
-        ({"public": "far", "home": "127.0.0.1"}, "nobody reaches far", "--advertise 10.0.0.2"),
+        ({"public": "far", "home": "127.0.0.1"}, "be reached at far", "--advertise 10.0.0.2"),
         ({"advertise": "alpha"}, "alpha (10.0.0.1) is not an address", "--advertise 10.0.0.2"),
-        ({"advertise": "debian"}, "debian is 127.0.1.1 on this host", "--advertise 10.0.0.2"),
+        (
+            {"advertise": "debian"},
+            "debian resolves to 127.0.1.1 on this host",
+            "--advertise 10.0.0.2",
+        ),
         (
             {"advertise": "10.0.0.2", "bind": "127.0.0.1"},
-            "listen on 127.0.0.1 only",
-            "leave --bind",
+            "listen only on 127.0.0.1",
+            "remove --bind",
         ),
-        ({"join": ["nobody"]}, "cannot find the address of nobody", "IP address"),
-        ({"join": ["alpha"], "advertise": "127.0.0.1"}, "cannot reach 127.0.0.1", "leave --adv"),
-        ({"join": ["alpha"], "bind": "127.0.0.1"}, "cannot reach 127.0.0.1", "leave --adv"),
+        ({"join": ["nobody"]}, "cannot resolve nobody", "IP address"),
+        ({"join": ["alpha"], "advertise": "127.0.0.1"}, "127.0.0.1 is a loopback", "remove --adv"),
+        ({"join": ["alpha"], "bind": "127.0.0.1"}, "127.0.0.1 is a loopback", "remove --adv"),
         ({"join": ["n1", "n2"], "expect": 2}, "no route to n1", "--advertise"),
-        ({"join": ["alpha"], "insecure": True}, "for agents on one host", "leave --insecure out"),
-        ({"join": ["alpha"], "bind": "0.0.0.0", "advertise": "ITS"}, "address of ITS", "10.0.0.2"),
+        ({"join": ["alpha"], "insecure": True}, "on the same host", "remove --insecure"),
+        ({"join": ["alpha"], "bind": "0.0.0.0", "advertise": "ITS"}, "resolve ITS", "10.0.0.2"),
     ],
 )
 def test_unreachable_address_configuration_is_rejected_with_a_hint(

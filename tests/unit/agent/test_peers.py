@@ -259,7 +259,7 @@ def test_node_rejects_a_log_request_from_itself() -> None:
         await node.start()
         await node.init()
         await node.proposer.propose(c.RegisterNode(facts("n1")))
-        assert "asking itself" in await unavailable_message(
+        assert "redirected back to itself" in await unavailable_message(
             node.handler.log(log_request("n1", was_member=True))
         )
 

@@ -91,7 +91,7 @@ async def test_exec_reports_a_broken_connection_without_a_traceback() -> None:
                 task.cancel()  # simulate an agent shutdown
             result = await exec_task
         assert result.returncode == 7
-        assert b"broke off" in result.stderr and b"Traceback" not in result.stderr
+        assert b"lost the connection" in result.stderr and b"Traceback" not in result.stderr
 
 
 def _restore_sigint() -> None:

@@ -109,7 +109,7 @@ async def test_token_read_from_the_data_directory_is_sent_only_to_nodes_of_the_s
 
     async def check_other_cluster(port: int, received: list[dict[str, str]]) -> None:
         for address in (f"127.0.0.1:{port}", f"https://127.0.0.1:{port}"):
-            with pytest.raises(NoAgent, match="not a node of the cluster"):
+            with pytest.raises(NoAgent, match="not signed by the cluster's CA"):
                 await is_alive(address, found)
         assert received == []
 

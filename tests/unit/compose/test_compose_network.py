@@ -91,7 +91,7 @@ def test_two_compose_services_cannot_publish_the_same_port_and_protocol() -> Non
     dns = {"a": {**WEB, "ports": ["53:53"]}, "b": {**WEB, "ports": ["53:53/udp"]}}
     composed({"services": dns})
     dns["b"]["ports"] = ["53:54"]
-    assert "53/tcp is taken by" in errors({"services": dns})["services.b.ports[0]"]
+    assert "53/tcp is already used by" in errors({"services": dns})["services.b.ports[0]"]
 
 
 def test_host_network_mode_ignores_port_remapping() -> None:
@@ -107,7 +107,7 @@ def test_service_can_share_the_network_of_another_service() -> None:
     assert spec.spec.groups["client"].partner == "my-vpn"
     client["ports"] = ["8081:81"]
     found = errors({"services": {"My_VPN": vpn, "client": client}})
-    assert "belongs to my-vpn, whose network the group has" in str(found)
+    assert "shares the network of my-vpn" in str(found)
 
 
 def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() -> None:

@@ -38,7 +38,7 @@ def test_group_starts_at_min_and_its_present_count_is_not_part_of_the_file() -> 
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"autoscale": {"min": 5, "max": 2}}, "autoscale.min: 5 is more than max = 2"),
+        ({"autoscale": {"min": 5, "max": 2}}, "autoscale.min: 5 is greater than max = 2"),
         ({"autoscale": {"min": 2}}, "autoscale.max: is required"),
         ({"autoscale": {"min": 0, "max": 2}}, "autoscale.min: "),
         ({"autoscale": POLICY | {"cpu": 70}}, "0.7 means 70%"),
@@ -55,7 +55,7 @@ def test_group_starts_at_min_and_its_present_count_is_not_part_of_the_file() -> 
         ({"at_most_one": True}, "conflicts with at_most_one"),
         ({"resources": {"cpu": 0}}, "resources.cpu"),
         ({"other": {"docker": {"network_mode": "group:web"}}}, "web is autoscaled"),
-        ({"other": {"autoscale": {"max": 100_000}}}, "100010 tasks in all"),
+        ({"other": {"autoscale": {"max": 100_000}}}, "100010 tasks in total"),
     ],
 )
 def test_bad_policy_or_unsuitable_group_is_an_error(keys: dict[str, Any], message: str) -> None:

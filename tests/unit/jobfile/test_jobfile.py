@@ -225,7 +225,7 @@ def test_dependency_cycle_error_lists_the_groups_in_the_cycle() -> None:
     text = 'name = "j"\ntype = "service"\n'
     for name, target in [("x", "a"), ("a", "b"), ("b", "j/c"), ("c", "a")]:
         text += f'[groups.{name}]\nimage = "i"\ndepends_on = ["{target}"]\n'
-    assert errors_of(text) == [("groups.a.depends_on", "is a cycle: a → b → c → a", "")]
+    assert errors_of(text) == [("groups.a.depends_on", "forms a cycle: a → b → c → a", "")]
 
 
 def test_static_host_port_must_be_unique_per_job_and_protocol() -> None:
@@ -302,7 +302,7 @@ def test_error_list_for_a_job_file_with_many_bad_keys_is_truncated() -> None:
 
 
 @pytest.mark.parametrize(
-    ("groups", "variables", "limit"), [(1, 9, "at most 524288"), (9, 8, "at most 4194304")]
+    ("groups", "variables", "limit"), [(1, 9, "maximum is 524288"), (9, 8, "maximum is 4194304")]
 )
 def test_job_with_too_many_bytes_of_variables_is_rejected(
     groups: int, variables: int, limit: str
@@ -316,7 +316,7 @@ def test_job_with_too_many_bytes_of_variables_is_rejected(
 def test_job_too_large_for_a_raft_log_entry_is_rejected() -> None:
     group = {"image": "i", "command": ["x" * 60_000]}
     tree = {"name": "j", "type": "service", "groups": {f"g{n}": group for n in range(6)}}
-    with pytest.raises(BadConfig, match="at most 262144"):
+    with pytest.raises(BadConfig, match="maximum is 262144"):
         parse_tree(tree)
 
 

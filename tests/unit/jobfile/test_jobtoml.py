@@ -43,7 +43,7 @@ def test_written_job_file_omits_defaults_and_uses_units() -> None:
             }
         },
     }
-    with pytest.raises(Exception, match="is not a name for a variable"):
+    with pytest.raises(Exception, match="is not a valid variable name"):
         parse_tree(tree)
     env = tree["groups"]["b"]["env"]  # type: ignore[index]
     env["A-B.c d"] = env.pop("A=B")

@@ -71,11 +71,11 @@ def test_job_file_that_would_undo_edits_made_with_the_update_command_produces_wa
     edits = edits_of((), SHOP, current)
     assert reverted_edits(edits, current, current) == []
     assert reverted_edits(edits, current, SHOP) == [
-        "groups.web.env.DB.service: was removed by cube update; this version has it again",
-        "groups.web.env.LOG: was changed by cube update; this version has another value",
-        "groups.web.env.NEW: was set by cube update; this version does not have it",
-        "groups.web.image: was set to nginx:1.28 by cube update; this version has nginx:1.27",
-        "groups.web.resources.memory: was set by cube update; this version does not have it",
+        "groups.web.env.DB.service: was removed by cube update; this version restores it",
+        "groups.web.env.LOG: was changed by cube update; this version sets a different value",
+        "groups.web.env.NEW: was set by cube update; this version removes it",
+        "groups.web.image: was set to nginx:1.28 by cube update; this version sets it to nginx:1.27",
+        "groups.web.resources.memory: was set by cube update; this version removes it",
     ]
     assert reverted_edits((), current, SHOP) == []
 

@@ -84,22 +84,22 @@ def test_bad_duration_is_refused_with_its_path(key: str, value: str) -> None:
         (AUTOMATIC, 'on_partition = "keep"', DATA, "db.on_partition: conflicts with max_loss"),
         ('standby = "1m"', 'lost_after = "20s"', DATA, "db.lost_after: requires on_partition"),
         (AUTOMATIC, other("web", 'lost_after = "20s"'), DATA, "web.lost_after: requires"),
-        ('standby = "1m"', "", f"{DATA}, {HOST_DIRECTORY}", "standby: cannot cover /srv/db"),
-        ('max_loss = "1m"', "", f"{DATA}, {DEVICE}", "max_loss: cannot cover /dev/sdb"),
+        ('standby = "1m"', "", f"{DATA}, {HOST_DIRECTORY}", "standby: cannot protect /srv/db"),
+        ('max_loss = "1m"', "", f"{DATA}, {DEVICE}", "max_loss: cannot protect /dev/sdb"),
         (
             'standby = "1m"',
             other("side", f'docker.network_mode = "group:db"\nmounts = [{HOST_DIRECTORY}]'),
             DATA,
-            "cannot cover /srv/db, which group side",
+            "cannot protect /srv/db, which group side",
         ),
         (
             'standby = "1m"',
             "everywhere = true",
             DATA.replace("true", "false"),
-            "standby: cannot cover group db",
+            "standby: cannot protect group db",
         ),
         ('standby = "1m"', "", NFS, "volumes.data: no group mounts this volume"),
-        ('standby = "1m"', 'driver = "process"', DATA, "is mounted for a process"),
+        ('standby = "1m"', 'driver = "process"', DATA, "can mount only secrets and configs"),
     ],
 )
 def test_option_that_cannot_work_is_refused(

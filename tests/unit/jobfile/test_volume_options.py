@@ -55,7 +55,7 @@ def test_volume_key_sets_only_its_option(line: str, expected: VolumeOptions) -> 
         ("data.keep = 7", "volumes.data.keep: "),
         ('data.pause_max = "1h"', "volumes.data.pause_max: must be at most 10m"),
         ('data.before = "pg_dump shop"', "volumes.data.before: "),
-        ('data.before = [""]', "must begin with a program"),
+        ('data.before = [""]', "must start with a program"),
         ("data.retention = 1", "did you mean `keep`"),
         ("dataa.move = false", "volumes.dataa: no group mounts this volume .*data"),
     ],

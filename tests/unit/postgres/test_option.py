@@ -41,15 +41,15 @@ def test_option_needs_no_lease_and_survives_rendering(line: str, after_ms: int) 
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({"options": f'{OPTION}\nmax_loss = "1m"'}, "loses no commit"),
+        ({"options": f'{OPTION}\nmax_loss = "1m"'}, "never loses commits"),
         ({"options": f'{OPTION}\nfailover_after = "4s"'}, "at least 5s"),
         ({"options": 'standby = "10s"\nmax_loss = "1m"\nfailover_after = "5s"'}, "at least 10s"),
         ({"options": 'standby = "postgresql"'}, "volumes.data.standby"),
         ({"mounts": f"{DATA}, {LOGS}"}, "would not copy logs"),
         ({"mounts": f"{DATA}, {HOST_DIRECTORY}"}, "/srv/db"),
         ({"db": other("web", f"mounts = [{DATA}]")}, "only one group"),
-        ({"top": 'type = "batch"'}, "needs a service"),
-        ({"db": 'docker.network_mode = "host"'}, "network mode"),
+        ({"top": 'type = "batch"'}, "to be a service"),
+        ({"db": 'docker.network_mode = "host"'}, "sets network_mode"),
         ({"db": 'command = ["postgres", "-c", "fsync=off"]'}, "fsync=off"),
         ({"db": 'command = ["postgres", "--synchronous-commit=local"]'}, "commit=local"),
         ({"db": 'command = ["postgres", "-c", "wal_level=minimal"]'}, "wal_level=minimal"),
