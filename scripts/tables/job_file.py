@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from cube.jobfile.keys import SECTIONS
 from cube.jobfile.reference import default_of, type_of
-from cube.jobfile.section import REQUIRED, Key, Section
+from cube.jobfile.section import REQUIRED, Key
 
 NOTHING = "–"
 # Maps the path of each TOML table to a heading and an example. An example is a partial or complete
@@ -219,7 +219,7 @@ def reference() -> str:
     for path, section in SECTIONS.items():
         title, example = EXAMPLES[path]
         parts += [f"## {title}", section.intro, f"```toml\n{example.strip()}\n```"]
-        parts.append(_table(path, section))
+        parts.append(table(path))
     return "\n\n".join(parts)
 
 
@@ -231,9 +231,12 @@ def contents(headings: Iterable[str]) -> str:
     return " · ".join(f"[{heading.strip('[]')}](#{anchor})" for heading, anchor in anchors.items())
 
 
-def _table(path: str, section: Section) -> str:
+def table(path: str, only: Collection[str] = ()) -> str:
+    """Return the table of a section's keys, or of those in `only`."""
     lines = ["| key | value | default | what it does |", "|---|---|---|---|"]
-    for name, key in section.documented.items():
+    for name, key in SECTIONS[path].documented.items():
+        if only and name not in only:
+            continue
         default = default_of(path, name)
         if default != REQUIRED:
             default = key.default_note or (f"`{default}`" if default else NOTHING)

@@ -10,7 +10,7 @@ import pytest
 
 PAGES = {
     page: found
-    for page in sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+    for page in sorted((Path(__file__).parents[2] / "docs").rglob("*.md"))
     if (
         found := re.search(
             r"(?s)<!-- from (\S+): scripts/tools/references -->\n(.*)", page.read_text()
@@ -20,7 +20,8 @@ PAGES = {
 
 
 def test_pages_with_generated_tables_are_found() -> None:
-    assert {page.stem for page in PAGES} >= {"compose", "configuration", "drivers", "job-file"}
+    expected = {"commands", "compose", "configuration", "drivers", "job-file", "x-cube"}
+    assert {page.stem for page in PAGES} >= expected
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -17,6 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Anything else at the top level belongs to the user, such as a virtual environment or a log.
 TOP_LEVEL = (
     ".ci",
+    ".github",
     "cube",
     "docs",
     "scripts",

@@ -1,0 +1,35 @@
+# Run .ci/run for the other workflows.
+name: Tests
+
+on:
+  workflow_call:
+    inputs:
+      full:
+        description: Run every test, not only the gate.
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    # The tests need Debian's packages, and start Docker engines, namespaces and loop devices.
+    container:
+      image: debian:12
+      options: --privileged --init --volume /tmp --volume /var/tmp
+    steps:
+      - name: Install Git and Python
+        run: apt-get update -q && apt-get install -y -q ca-certificates git python3-venv
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - name: Run the tests
+        env:
+          FULL: ${{ inputs.full && '--full' || '' }}
+        run: |
+          git config --global --add safe.directory "$PWD"
+          .ci/run ${FULL:+"$FULL"}

@@ -1,0 +1,79 @@
+# The documentation site. Build it with scripts/docs.
+site_name: Cube
+site_description: A container orchestrator for teams that have outgrown Docker Compose.
+site_dir: .build/site
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+theme:
+  name: material
+  font: false # do not send readers to a font service
+  icon:
+    logo: material/cube-outline
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate }
+markdown_extensions:
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      # Use GitHub's anchors, so that links work in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+nav:
+  - Home: README.md
+  - Getting started:
+      - getting-started/first-hour.md
+      - getting-started/your-application.md
+      - getting-started/three-hosts.md
+  - Guides:
+      - Applications:
+          - guides/move-from-compose.md
+          - guides/updates.md
+          - guides/everyday-tasks.md
+          - guides/images.md
+          - guides/pipelines.md
+      - Sites:
+          - guides/domains.md
+          - guides/highly-available-sites.md
+      - Data:
+          - guides/backups.md
+          - guides/postgres.md
+          - guides/standbys.md
+          - guides/move-volumes.md
+          - guides/recover-data.md
+      - Cluster:
+          - guides/hosts.md
+          - guides/maintenance.md
+          - guides/access.md
+          - guides/notifications.md
+          - guides/monitoring.md
+          - guides/recover-cluster.md
+      - guides/troubleshooting.md
+  - Reference:
+      - reference/commands.md
+      - reference/compose.md
+      - reference/x-cube.md
+      - reference/job-file.md
+      - reference/configuration.md
+      - reference/volumes.md
+      - reference/network.md
+      - reference/drivers.md
+      - reference/nodes.md
+      - reference/applications.md
+      - reference/metrics.md
+      - reference/scripts.md
+      - reference/api.md
+      - SECURITY.md
+      - reference/limits.md
+      - reference/other-tools.md
+  - Internals:
+      - architecture.md
+      - internals/failover.md
+      - internals/extending.md
+      - internals/benchmarks.md
+      - dependencies.md
+      - internals/the-book.md
