@@ -201,7 +201,7 @@ def _http_problem(error: web.HTTPException) -> Problem:
         hint = f"use {allowed}"
     elif error.status == 404:
         detail = "unknown path"
-        hint = "GET /v1/status, or see docs/api.md for all routes"
+        hint = "GET /v1/status, or see docs/reference/api.md for all routes"
     elif error.status == 413:
         detail = "the body is too large for this route"
     return Problem(code, detail, hint=hint, headers=headers)

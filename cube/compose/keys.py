@@ -1,6 +1,6 @@
 """A table of every key in the compose specification and how Cube handles it.
 
-A test checks the table against the specification's schema, and docs/compose.md is generated from
+A test checks the table against the specification's schema, and docs/reference/compose.md is generated from
 it.
 
 - HONOURED: the key is supported, and `words` describes what it maps to.

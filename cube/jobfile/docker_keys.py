@@ -90,7 +90,7 @@ DOCKER = Section(
         type=Keyword(choices=("missing", "always", "never")),
         help="When to look up a tag in its registry: `missing` (if the node lacks the image), "
         "`always` (on each `cube run`) or `never`. All tasks of a version run the same image.",
-        more="images.md#tags-of-other-registries",
+        more="../guides/images.md#tags-of-other-registries",
     ),
     Key(
         "platform",
@@ -99,7 +99,7 @@ DOCKER = Section(
         help="The variant of the image to run. Tasks are placed on nodes that have or emulate "
         "that architecture. By default, each node runs the variant for its own architecture.",
         example='"linux/amd64"',
-        more="images.md#arm-and-x86-64",
+        more="../guides/images.md#arm-and-x86-64",
     ),
     Key(
         "registry_secret",

@@ -138,7 +138,7 @@ GROUP = Section(
         process_help=ONLY_CONTAINERS,
         example='"nginx:1.27"',
         default_note=REQUIRED,
-        more="images.md",
+        more="../guides/images.md",
     ),
     Key(
         "command",

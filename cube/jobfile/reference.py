@@ -1,4 +1,4 @@
-"""Format the types and defaults of keys for docs/job-file.md and `cube job init --all`."""
+"""Format the types and defaults of keys for docs/reference/job-file.md and `cube job init --all`."""
 
 from __future__ import annotations
 

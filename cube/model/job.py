@@ -1,6 +1,6 @@
 """Job specs, which describe what a user requested. Any change by a user creates a new job version.
 
-The types mirror the job file's tables (docs/job-file.md), with all defaults filled in and all
+The types mirror the job file's tables (docs/reference/job-file.md), with all defaults filled in and all
 quantities as integers. cube.jobfile converts between these types and job file trees. Mappings are
 plain dicts because the codec needs them to be, but they are never modified after parsing.
 """

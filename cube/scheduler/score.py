@@ -17,7 +17,7 @@ libm and numpy differs in the last bit.
 The epvm policy is from Amir et al., "An Opportunity Cost Approach for Job Assignment in a Scalable
 Computing Cluster", IEEE TPDS 11(7), 2000: a resource costs BASE^utilisation, and a job goes where
 the total cost grows least. (In the version in Tim Boring's book, the CPU term cancels out and only
-disk space is checked; see docs/from-the-book.md.)
+disk space is checked; see docs/internals/the-book.md.)
 """
 
 from __future__ import annotations

@@ -120,6 +120,6 @@ _WARNING_TEMPLATES: dict[str, str] = {
     ),
     Verdict.SPLIT: (
         "the cluster state on {nodes} differs at log entry {index}, and no majority shows which one is "
-        "right; see docs/disasters.md"
+        "right; see docs/guides/recover-cluster.md"
     ),
 }

@@ -1,4 +1,4 @@
-"""Run a failover on the node that has the standby's copy. See docs/failover-design.md."""
+"""Run a failover on the node that has the standby's copy. See docs/internals/failover.md."""
 
 from __future__ import annotations
 

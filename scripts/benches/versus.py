@@ -5,7 +5,7 @@
     scripts/bench versus --cube dist/cube --nomad .build/nomad/bin/nomad
 
 It also needs util-linux, iproute2 and busybox. Progress and the table go to stderr. The conditions
-and the latest results are in docs/benchmarks.md.
+and the latest results are in docs/internals/benchmarks.md.
 """
 
 from __future__ import annotations

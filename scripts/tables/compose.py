@@ -1,4 +1,4 @@
-"""Generate the tables in docs/compose.md."""
+"""Generate the tables in docs/reference/compose.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generate the tables in docs/configuration.md.
+"""Generate the tables in docs/reference/configuration.md.
 
 Descriptions come from cluster.example.toml, which lists every key. Types and limits come from the
 configuration parser.
@@ -101,5 +101,5 @@ def _sentence(text: str) -> str:
     # Drop the list of choices, because the value column already shows it.
     text = _CHOICES.sub("", text.strip())
     text = re.sub(r"^(--[a-z-]+)\.", r"`\1`.", text)
-    text = re.sub(r"docs/([a-z-]+\.md)", r"[\1](\1)", text)
+    text = re.sub(r"docs/reference/([a-z-]+\.md)", r"[\1](\1)", text)
     return f"{text[:1].upper()}{text[1:]}" + ("" if not text or text.endswith(".") else ".")

@@ -1,4 +1,4 @@
-"""Generate the tables in docs/drivers.md. They list the permissions that a node can grant."""
+"""Generate the tables in docs/reference/drivers.md. They list the permissions that a node can grant."""
 
 from __future__ import annotations
 

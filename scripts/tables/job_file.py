@@ -1,4 +1,4 @@
-"""Generate the tables in docs/job-file.md."""
+"""Generate the tables in docs/reference/job-file.md."""
 
 from __future__ import annotations
 

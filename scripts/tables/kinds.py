@@ -12,7 +12,7 @@ _INVALID_CHOICE = "zzz"
 _TOO_LARGE = 10**9  # larger than the upper limit of any bounded integer
 # Maps the parser's error message for a wrongly typed value to the name of the type.
 _TYPES = {
-    "must be text": "text",
+    "must be text": "string",
     "must be true or false": "`true`, `false`",
     "must be a whole number": "number",
     "must be a duration": "duration",
@@ -50,5 +50,5 @@ def kind_of(errors_with: Callable[[object], Sequence[ConfigError]]) -> str:
     ):
         return f"{int(limits[1]):,} to {int(limits[2]):,}"
     if zero_errors and (least := _AT_LEAST.match(zero_errors[0].problem)):
-        return f"{found[0]} from {least[1]}"
+        return f"{found[0]}, at least {least[1]}"
     return found[0]

@@ -1,6 +1,6 @@
 """Tests that the Django application moves from Docker Compose to Cube with its data.
 
-The commands come from docs/from-docker-compose.md, with the job `shop` renamed to `notes`.
+The commands come from docs/guides/move-from-compose.md, with the job `shop` renamed to `notes`.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def shell(team: Team, line: str, answer: str = "") -> str:
 
 
 def follow_guide(team: Team, number: int, answer: str = "") -> str:
-    block = read_page(ROOT / "docs" / "from-docker-compose.md").blocks[number]
+    block = read_page(ROOT / "docs/guides/move-from-compose.md").blocks[number]
     lines = [line.replace("shop", "notes") for _, line in logical_lines(block)]
     return "".join(shell(team, line, answer) for line in lines)
 

@@ -1,4 +1,4 @@
-"""Tests that a team can follow docs/production.md with the Django application on three hosts.
+"""Tests that a team can follow docs/guides/everyday-tasks.md with the Django application on three hosts.
 
 The commands come from the guide, with the job `shop` renamed to `notes`.
 """
@@ -75,7 +75,7 @@ class Reader:
         self.team = team
         self.commands = [
             line.removeprefix(PROMPT).replace("shop", "notes")
-            for block in read_page(ROOT / "docs" / "production.md").blocks
+            for block in read_page(ROOT / "docs/guides/everyday-tasks.md").blocks
             for line in block.lines
             if line.startswith(PROMPT)
         ]

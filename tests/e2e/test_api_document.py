@@ -1,4 +1,4 @@
-"""Tests that a real agent matches /v1/openapi.json and docs/api.md for every role."""
+"""Tests that a real agent matches /v1/openapi.json and docs/reference/api.md for every role."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.e2e import fuzz
 from tests.e2e.harness import ROOT
 from tests.support.examples import examples
 
-PAGE = (ROOT / "docs" / "api.md").read_text()
+PAGE = (ROOT / "docs/reference/api.md").read_text()
 SHELL_TIMEOUT_S = 180.0  # The timeout is generous because the machine may be busy.
 
 

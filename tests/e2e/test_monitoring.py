@@ -1,4 +1,4 @@
-"""Tests with a real Prometheus that is configured as described in docs/monitoring.md."""
+"""Tests with a real Prometheus that is configured as described in docs/guides/monitoring.md."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def configuration(cluster: TestCluster, directory: Path) -> Path:
 
     The scrape interval is shortened to one second.
     """
-    page = (ROOT / "docs" / "monitoring.md").read_text()
+    page = (ROOT / "docs/guides/monitoring.md").read_text()
     found = re.search(r"```yaml\n(.*?)```", page, re.S)
     assert found is not None
     text = found[1].replace("/etc/prometheus/alerts.yml", str(MONITORING / "alerts.yml"))

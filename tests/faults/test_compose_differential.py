@@ -1,6 +1,6 @@
 """Run the same projects under Docker Compose and under Cube, and compare what containers see.
 
-Docker Compose is the oracle. The probes that may differ are listed in docs/compose.md.
+Docker Compose is the oracle. The probes that may differ are listed in docs/reference/compose.md.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def differences(compose: Observations, cube: Observations) -> dict[str, str]:
 
 def documented_patterns() -> list[str]:
     """Return the SERVICE:PROBE patterns in the comments of the documented differences."""
-    page = (CHECKOUT / "docs/compose.md").read_text()
+    page = (CHECKOUT / "docs/reference/compose.md").read_text()
     return " ".join(re.findall(r"<!-- probes: (.*?) -->", page)).split()
 
 

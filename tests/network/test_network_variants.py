@@ -100,7 +100,7 @@ def test_idle_connection_survives_turning_wireguard_off_and_on_again(lab: Lab) -
     with lab.connection("1t2", across) as one:
         one.recv(100)
         for transport in (Transport.PLAIN, Transport.WIREGUARD):
-            # Only idle connections survive a change of transport (docs/network.md). Send the
+            # Only idle connections survive a change of transport (docs/reference/network.md). Send the
             # delayed ACK now, and then make a round trip to be sure that the ACK has arrived.
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             lab.ask("1t2", across)

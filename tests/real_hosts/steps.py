@@ -41,7 +41,7 @@ IS_FIREWALLD_OPEN = (
     "grep -qs 7703 /etc/firewalld/zones/public.xml && "
     "grep -qsF cube+ /etc/firewalld/zones/trusted.xml"
 )
-# the ports in the README, and the command in docs/network.md
+# the ports in the README, and the command in docs/reference/network.md
 OPEN_FIREWALLD = (
     "firewall-cmd --add-port=7700-7702/tcp --add-port=7702-7703/udp; "
     "firewall-cmd --zone=trusted --add-interface=cube+ && firewall-cmd --runtime-to-permanent"

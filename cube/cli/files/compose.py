@@ -231,7 +231,7 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     return composed
 
 
-HINT = "docs/compose.md explains how Cube handles each key"
+HINT = "docs/reference/compose.md explains how Cube handles each key"
 
 
 def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int]:

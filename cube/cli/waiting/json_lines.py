@@ -1,7 +1,7 @@
 """The `-o json` output of commands that wait, with one JSON object per line.
 
 The first line describes the change, the last line the outcome, and the lines in between report task
-updates. docs/scripts.md documents the fields.
+updates. docs/reference/scripts.md documents the fields.
 """
 
 from __future__ import annotations

@@ -5,5 +5,5 @@ from __future__ import annotations
 WITHOUT_ROOT = (
     "processes have no limits, no ports below 1024 and no accounts of their own;",
     "containers have no network between hosts",
-    "(docs/drivers.md: With and without root)",
+    "(docs/reference/drivers.md: With and without root)",
 )

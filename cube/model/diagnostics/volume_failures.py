@@ -153,7 +153,7 @@ _ROUND_TEXTS = {
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
         "raise the volume's pause_max, choose a longer standby interval, or keep Docker's volumes "
-        "on a file system with reflinks (docs/volumes.md#large-volumes)",
+        "on a file system with reflinks (docs/reference/volumes.md#large-volumes)",
     ),
     FailureCode.NO_SPACE: (
         "{node} or the volume's own node {detail}",

@@ -1,4 +1,4 @@
-"""Compute addresses on the task network from the cluster's range. See docs/network.md.
+"""Compute addresses on the task network from the cluster's range. See docs/reference/network.md.
 
 The range is a /14, such as 10.212.0.0/14. Its first half has one /24 per node number. In each /24,
 `.0` is for the path probe, `.1` is the gateway and `.2` to `.254` are for tasks. The third quarter

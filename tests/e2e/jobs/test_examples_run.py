@@ -21,8 +21,8 @@ from tests.e2e.harness import TestCluster
 pytestmark = [pytest.mark.e2e, pytest.mark.docker, pytest.mark.needs("curl", "rsync", "restic")]
 
 TESTED_ELSEWHERE = {
-    "docs/api.md",  # needs tokens; see tests/e2e/test_api_document.py
-    "docs/production.md",  # needs a real application; see tests/application/test_production.py
+    "docs/reference/api.md",  # needs tokens; see tests/e2e/test_api_document.py
+    "docs/guides/everyday-tasks.md",  # needs a real application; see tests/application/test_production.py
 }
 PAGES = {
     name: page

@@ -26,7 +26,7 @@ from tests.support.builders import START_MS, TERM, World, job_spec
 from tests.support.volume_operations import assign_standby, record_round
 
 Sample = tuple[str, frozenset[tuple[str, str]]]
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "monitoring.md"
+DOCS = Path(__file__).resolve().parents[3] / "docs/guides/monitoring.md"
 
 
 async def scrape(api: Served) -> dict[Sample, float]:

@@ -63,7 +63,7 @@ def test_advice_is_translated_once(text: str, expected: str) -> None:
         "groups.example.com is taken",
         "docker.io/nginx",
         "/run/docker.pid",
-        "docs/volumes.md#large-volumes",
+        "docs/reference/volumes.md#large-volumes",
         '[drivers.docker] allow = ["bind"]',
     ],
 )

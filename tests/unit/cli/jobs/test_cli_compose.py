@@ -82,7 +82,7 @@ def test_all_compose_errors_are_reported_before_contacting_the_cluster(tmp_path:
             "services.db.image: ",
         ):
             assert path in done.err
-        assert "try: docs/compose.md" in done.err
+        assert "try: docs/reference/compose.md" in done.err
         assert done.out == ""
 
 

@@ -102,6 +102,8 @@ def test_aborting_a_prompt_in_json_mode_reports_the_command_as_interrupted(
 
 
 def test_documented_json_progress_lines_have_the_same_fields_as_the_real_output() -> None:
-    [block] = re.findall(r"```json\n(.*?)```", (ROOT / "docs" / "scripts.md").read_text(), re.S)
+    [block] = re.findall(
+        r"```json\n(.*?)```", (ROOT / "docs/reference/scripts.md").read_text(), re.S
+    )
     lines = [json.loads(line) for line in block.splitlines()]
     assert {one["event"]: set(one) for one in lines} == FIELDS
