@@ -129,7 +129,7 @@ class Text(ValueType):
         return schema
 
     def describe(self) -> str:
-        return _code_list(self.choices) or "text"
+        return _code_list(self.choices) or "string"
 
     @property
     def is_required(self) -> bool:
@@ -307,7 +307,7 @@ class Custom(ValueType):
 
     json_schema: Schema
     to_tree: Callable[[Any], object]
-    description: str = "text"
+    description: str = "string"
 
     def render(self, value: Any) -> object:
         return self.to_tree(value)

@@ -116,7 +116,7 @@ def files(draw: st.DrawFn) -> Tree:
 
 
 def promised(group: Tree) -> set[Door]:
-    """Return the ports that the group's table in a job file opens, according to docs/reference/network.md."""
+    """Return the ports that the group's table in a job file opens, as in docs/reference/network.md."""
     doors = set()
     for port in group["ports"].values():
         at = port.get("address", "")

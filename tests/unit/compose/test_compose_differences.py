@@ -1,4 +1,4 @@
-"""Tests that the differences in docs/reference/compose.md are reported, each once, and only if they apply."""
+"""Tests that the differences in docs/reference/compose.md are reported once, if they apply."""
 
 from __future__ import annotations
 
