@@ -322,7 +322,7 @@ def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
             if any(one.status is RunStatus.SKIPPED for one in runs[runs.index(run) :]):
                 why += ", and later runs are skipped"
             if not any(group.time_limit_ms for group in job.spec.groups.values()):
-                why += "; set time_limit to stop such runs"
+                why += "; set time_limit (under x-cube in a compose file) to stop such runs"
             yield Finding(FindingCode.RUN_STUCK, job.name, "", run.run, why)
     if job.spec.cron.overlap is Overlap.REPLACE and len(replaced) == REPLACED_RUNS_MIN:
         why = f"each of the last {REPLACED_RUNS_MIN} runs was stopped before it finished"

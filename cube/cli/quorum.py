@@ -16,7 +16,7 @@ def warn(client: Client) -> None:
         status = client.status()
     except ApiProblem as problem:
         if problem.code != "not_joined":  # the `not_joined` error already explains the situation
-            note("no quorum: the cluster is read-only, and what is shown may be out of date")
+            note("no quorum: the cluster is read-only, and this output may be out of date")
         return
     except ClientError:
         return  # the command itself will report the error

@@ -147,7 +147,7 @@ def to_compose_terms(text: str, services: Mapping[str, str] = {}, job: str = "")
     if _JOB_KEY.fullmatch(text):
         return f"x-cube.{text}"
     text = _NETWORKS.sub(r"groups.\1.networks: add \2, an external network", text)
-    text = _ANY_PORT.sub(r"groups.\1.ports: leave out \2, and any free port is taken", text)
+    text = _ANY_PORT.sub(r"groups.\1.ports: omit the host port \2 to use any free port", text)
     return _VOLUME_KEY.sub(volume_key, _GROUP_KEY.sub(group_key, _replaced(text, _PHRASES)))
 
 

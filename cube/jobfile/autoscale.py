@@ -123,7 +123,7 @@ def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
     if port := next((port for port in group.ports.values() if port.host), None):
         return (
             f"conflicts with the fixed host port {port.host}, which only one task per node can use",
-            "use publish instead of host",
+            "publish the port on every node instead, or remove autoscale",
         )
     if not group.resources.expected.cpu_milli:
         return (

@@ -266,23 +266,22 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
     owners: dict[tuple[int, Protocol], str] = {}
     for group_name, group in groups.items():
         for port_name, port in group.ports.items():
-            name = f"{table.path}.{group_name}.{port_name}"
             path = f"{table.at(group_name)}.ports.{port_name}"
             for key, number, hint in (
-                ("host", port.host, "remove host to let the scheduler pick a free port"),
+                ("host", port.host, "choose another host port"),
                 ("publish", port.publish, "publish another port"),
             ):
                 numbers = port.numbers(number)
                 clash = next((n for n in numbers if (n, port.protocol) in owners), 0)
                 owner = owners.get((clash, port.protocol))
-                if owner == name:
+                if owner == path:
                     hint = "remove host: a published port is already open on every node"
                     table.errors.add(f"{path}.{key}", "is the same as the host port", hint)
                 elif owner:
                     taken = f"{clash}/{port.protocol.value} is already used by {owner}"
                     table.errors.add(f"{path}.{key}", taken, hint)
                 else:
-                    owners.update({(n, port.protocol): name for n in numbers})
+                    owners.update({(n, port.protocol): path for n in numbers})
 
 
 def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:

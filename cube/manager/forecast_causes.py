@@ -265,7 +265,8 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             return Cause(f"the standby of {subject} has no copy yet", "see cube volume ls")
         case Blocker.TOO_OLD | Blocker.SHUT_DOWN:
             reason = f"the standby of {subject} is more than max_loss behind"
-            return Cause(reason, "see cube volume ls, or raise max_loss")
+            key = "x-cube.max_loss" if _is_compose(job) else "max_loss"
+            return Cause(reason, f"see cube volume ls, or raise {key}")
         case Blocker.UNACKNOWLEDGED:
             reason = f"an earlier failover of {subject} has not been acknowledged"
             return Cause(reason, f"cube volume ack {reference}")
@@ -286,9 +287,8 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
 def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: VolumeSet) -> Cause:
     state, lead = after.state, f"{subject} has no standby"
     if limit := standby_limit(state, found):
-        return Cause(
-            f"{lead}: {limit}, which is the limit", 'set standby to "off" for some volumes'
-        )
+        key = "x-cube.standby" if _is_compose(job) else "standby"
+        return Cause(f"{lead}: {limit}, which is the limit", f'set {key} to "off" for some volumes')
     home = state.nodes[found.node_id].facts.advertise
     obstacles = {
         node.name: move_obstacles(state, found, node, after.now_ms)

@@ -1,4 +1,4 @@
-"""Decide whether and when a volume set fails over by itself, and when a failover may be fenced.
+"""Decide whether and when a volume set fails over automatically, and when it may be fenced.
 
 The leader acts on these decisions, and `cube why` and `cube status` report them.
 """
@@ -42,7 +42,7 @@ RETRY_MAX_MS = 60_000
 
 
 class Blocker(enum.StrEnum):
-    """The reason why a volume set does not fail over by itself.
+    """The reason why a volume set does not fail over automatically.
 
     The comments describe what Outlook.detail holds.
     """

@@ -402,7 +402,7 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
         case Obstacle.NOT_ALLOWED:
             return f"not allowed on {nodes}"
         case Obstacle.MAX_PER_NODE:
-            return f"max_per_node reached on {nodes}"
+            return f"limit of tasks per node reached on {nodes}"
         case Obstacle.REJECTED_HERE:
             return f"{nodes} rejected it recently"
         case Obstacle.NOT_READY:

@@ -2,7 +2,7 @@
 
 Only one host is expected to die at a time, so a node keeps the most that the sets of any one other
 host need. Every task avoids that room if it can. If it fits nowhere else, it may take the room,
-and `cube status` then reports the standby. The exception is a set that fails over by itself, whose
+and `cube status` then reports the standby. The exception is a set with automatic failover, whose
 room is *firm*: see `Room.firm`.
 """
 

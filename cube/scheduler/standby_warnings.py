@@ -37,7 +37,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
 
 
 def _left_behind(spec: JobSpec) -> list[str]:
-    """Return the job's named volumes that never fail over by themselves."""
+    """Return the job's named volumes that never fail over automatically."""
     sets = (one for one in standby_sets(spec) if one.automatic or one.databases)
     covered = {name for one in sets for name in one.volumes}
     groups = [group for group in spec.groups.values() if not spec.is_everywhere(group)]

@@ -277,19 +277,19 @@ ONE_ERROR = [
     (
         GROUP + "ports = { a = { target = 1, host = 80 }, b = { target = 2, host = 80 } }",
         "groups.g.ports.b.host",
-        "80/tcp is already used by groups.g.a",
+        "80/tcp is already used by groups.g.ports.a",
     ),
     (GROUP + "ports.a = { target = 1, publish = 70000 }", "groups.g.ports.a.publish", "65535"),
     (GROUP + "ports.a.publish = 80", "groups.g.ports.a.target", "is required by the docker"),
     (
         GROUP + "ports = { a = { target = 1, publish = 80 }, b = { target = 2, publish = 80 } }",
         "groups.g.ports.b.publish",
-        "80/tcp is already used by groups.g.a",
+        "80/tcp is already used by groups.g.ports.a",
     ),
     (
         GROUP + "ports = { a = { target = 1, publish = 80 }, b = { target = 2, host = 80 } }",
         "groups.g.ports.b.host",
-        "80/tcp is already used by groups.g.a",
+        "80/tcp is already used by groups.g.ports.a",
     ),
     (
         GROUP + "ports.a = { target = 1, host = 80, publish = 80 }",

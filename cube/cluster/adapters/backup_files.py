@@ -285,7 +285,7 @@ def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
     """
     size = os.fstat(file.fileno()).st_size - file.tell()
     if size != header.size:
-        raise BadPacket(f"it has {size} bytes of state, expected {header.size}")
+        raise BadPacket(f"it has {size} bytes of state instead of {header.size}")
     found = StreamDigest()
     while data := file.read(min(READ_BYTES, header.size - found.size)):
         found.add(data)

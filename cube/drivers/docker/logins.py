@@ -101,12 +101,13 @@ def _login_from_host(registry: str) -> dict[str, str]:
         raise DriverFailed(
             "login_failed",
             f"the agent's user has no docker login for {registry}; "
-            "run docker login there, or set docker.registry_secret",
+            "run docker login there, or set registry_secret (under docker in a job file, or "
+            "x-cube.docker in a compose file)",
             transient=True,
         ) from None
 
 
 def _invalid(reason: str) -> DriverFailed:
     return DriverFailed(
-        "login_invalid", f"docker.registry_secret: {reason} ({LOGIN_FORMAT_HINT})", transient=False
+        "login_invalid", f"registry_secret: {reason} ({LOGIN_FORMAT_HINT})", transient=False
     )

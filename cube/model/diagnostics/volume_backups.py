@@ -128,7 +128,10 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
         for status in (BackupStatus.MISSING, BackupStatus.LATE, BackupStatus.FAILING)
     )
     if not state.settings.volumes.repository:
-        hint = 'run cube cluster settings volume_repository=ADDRESS, or set the volume\'s backup to "off"'
+        hint = (
+            "run cube cluster settings volume_repository=ADDRESS, or set the volume's backup to "
+            '"off" (under x-cube in a compose file)'
+        )
         return [f"{_subject(missing)} not backed up; {hint}"] if missing else []
     warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
     if others := failing[FAILURES_SHOWN_MAX:]:

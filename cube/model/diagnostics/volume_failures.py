@@ -68,7 +68,7 @@ _TEXTS = {
     FailureCode.UPLOAD_BROKEN: ("the upload was interrupted", "{again}"),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
-        "raise the volume's pause_max, or try again at a quieter time",
+        "raise the volume's pause_max (under x-cube in a compose file), or try again at a quieter time",
     ),
     FailureCode.BEFORE_FAILED: (
         "the volume's before command failed ({detail})",
@@ -152,8 +152,9 @@ _ROUND_TEXTS = {
     ),
     FailureCode.FREEZE_TOO_LONG: (
         "the tasks would have been frozen for more than {detail}",
-        "raise the volume's pause_max, choose a longer standby interval, or keep Docker's volumes "
-        "on a file system with reflinks (docs/reference/volumes.md#large-volumes)",
+        "raise the volume's pause_max (under x-cube in a compose file), choose a longer standby "
+        "interval, or keep Docker's volumes on a file system with reflinks "
+        "(docs/reference/volumes.md#large-volumes)",
     ),
     FailureCode.NO_SPACE: (
         "{node} or the volume's own node {detail}",

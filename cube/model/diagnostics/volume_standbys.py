@@ -239,11 +239,14 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         salvage = describe_salvage(state, standby)
         return f"{absent} is down, so no copy can be made" + (salvage and f"; {salvage}")
     if standby is None and (limit := standby_limit(state, watched.volume_set)):
-        return f'{limit}, which is the limit; set standby to "off" for some volumes'
+        return (
+            f'{limit}, which is the limit; set standby to "off" for some volumes '
+            "(under x-cube in a compose file)"
+        )
     if standby is None:
         return (
             f"only the host of {watched.home} can run its tasks; add a node or make room "
-            'on one, or set standby to "off" for the volume'
+            'on one, or set standby to "off" for the volume (under x-cube in a compose file)'
         )
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)
@@ -262,7 +265,10 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         cause = f"{target} did not finish updating the copy in time"
         hint = "if this persists, choose a longer standby interval"
         if options.max_loss_ms:  # a longer interval would make the copy older still
-            hint = f"if this persists, check the disks and the link to {target}, or raise max_loss"
+            hint = (
+                f"if this persists, check the disks and the link to {target}, or raise max_loss "
+                "(under x-cube in a compose file)"
+            )
         hint = postgres_hint(state, standby.source, name) or hint
     if copy is None:
         lack = "its copy was deleted" if standby.salvage_id else "there is no copy yet"

@@ -125,8 +125,8 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
             other = first.setdefault(mount.source, name)
             if other != name:
                 messages.append(
-                    f"groups.{name}.mounts[{number}]: {other} mounts {mount.source} too; without "
-                    "shared = true in both, each group may get its own volume on a different node"
+                    f"groups.{name}.mounts[{number}]: {other} mounts {mount.source} too; unless both "
+                    "set shared to true, each group may get its own volume on a different node"
                 )
     return messages
 

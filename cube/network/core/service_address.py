@@ -135,8 +135,8 @@ def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, 
     port = service.spec.ports.get(service.name)
     if not service.host or port is None:
         return NoAddress(
-            f"{_not_in_network_message(node)}, and {service_name} has no host port; set "
-            "host = NUMBER"
+            f"{_not_in_network_message(node)}, and {service_name} has no host port; give it "
+            "a fixed one"
         )
     return port.address or node.facts.local_host, service.host
 

@@ -24,7 +24,7 @@ from cube.scheduler.standbys import lasting_obstacles, standby_target
 
 _BLOCKERS = {
     Blocker.IN_PROGRESS: "a failover has already begun",
-    Blocker.NO_MAX_LOSS: "max_loss is not set",
+    Blocker.NO_MAX_LOSS: "max_loss is not set (under x-cube in a compose file)",
     Blocker.NO_COPY: "the standby has no complete copy",
     Blocker.NOT_IN_SYNC: "the standby is not in sync, and may lack acknowledged commits",
     Blocker.NODE_REMOVED: "the node was removed, so its tasks may still be running",
@@ -44,7 +44,7 @@ _BLOCKERS = {
 def describe_outlook(
     state: ClusterState, watched: WatchedSet, now_ms: int, *, has_quorum: bool = True
 ) -> str:
-    """Say how good the copy is, and whether Cube will fail over by itself.
+    """Say how good the copy is, and whether Cube will fail over automatically.
 
     Return "" unless the set's node is gone and there is a copy.
     """
@@ -72,7 +72,7 @@ def describe_outlook(
 
 
 def _last_failure(state: ClusterState, watched: WatchedSet) -> str:
-    """Return why the last attempt to fail over to the present copy failed, or ""."""
+    """Return why the last attempt to fail over to the current copy failed, or ""."""
     assert watched.copy is not None
     node_id, name = watched.volume_set.node_id, watched.volume_set.named_volumes[0]
     for one in reversed(state.storage.operations):

@@ -59,8 +59,8 @@ class Keyring:
         """Return the node's keys. Raise Unavailable if it has none."""
         if self.now is None:
             raise Unavailable(
-                f"this data directory belongs to a cluster but has no {KEYS}; restore the file, or "
-                "start with an empty data directory as a new node"
+                f"this data directory belongs to a cluster, but {KEYS} is missing; restore the "
+                "file, or start as a new node with an empty data directory"
             )
         return self.now
 

@@ -91,7 +91,10 @@ def test_two_compose_services_cannot_publish_the_same_port_and_protocol() -> Non
     dns = {"a": {**WEB, "ports": ["53:53"]}, "b": {**WEB, "ports": ["53:53/udp"]}}
     composed({"services": dns})
     dns["b"]["ports"] = ["53:54"]
-    assert "53/tcp is already used by" in errors({"services": dns})["services.b.ports[0]"]
+    assert (
+        "53/tcp is already used by services.a.ports"
+        in errors({"services": dns})["services.b.ports[0]"]
+    )
 
 
 def test_host_network_mode_ignores_port_remapping() -> None:

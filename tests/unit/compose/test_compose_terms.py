@@ -19,7 +19,7 @@ ADVICE = translator("my-shop", {"my-db": ["my_db"]})
     [
         (
             'in the job file: groups.vote.ports.80.host = "any" (now 8080): a free one',
-            "in the compose file: services.vote.ports: leave out 8080, and any free port is taken",
+            "in the compose file: services.vote.ports: omit the host port 8080 to use any free port",
         ),
         (
             'in the job file: groups.web.networks = ["blog", "shop"]',

@@ -75,7 +75,7 @@ def test_service_resolves_to_its_host_port_without_a_mesh_only_in_a_single_host_
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.1")
     machine.submit(job("shop", shop(fixed=fixed)))
     assert resolve_service(machine, "fixed.sql", group()) == "10.0.0.1:6000"
-    assert "has no host port; set host = NUMBER" in resolve_service(machine, "db.sql", group())
+    assert "has no host port; give it a fixed one" in resolve_service(machine, "db.sql", group())
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.2")
     machine.submit(job("shop", shop(fixed=fixed)))
     assert "(it is a test), and tasks of shop.fixed may be on other hosts" in resolve_service(

@@ -50,7 +50,8 @@ const Runs = ({ job }) => html`<${Panel} title="Runs" id="runs" first note=${job
     <div>${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
   ${!job.runs.length && html`<li class="soft">No runs yet.</li>`}</ol><//>`;
 
-const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"><ol class="lines">
+const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"
+    note=${job.format === "compose" && versions.length > 1 && "converted to job file keys"}><ol class="lines">
   ${versions.map((one, at) => {
     const changes = versions[at + 1] ? diff(versions[at + 1].spec, one.spec) : [];
     return html`<li key=${one.version}>

@@ -280,7 +280,10 @@ def print_jobs(settings: Settings, jobs: list[JobView]) -> None:
 @click.argument("job_name", metavar="JOB")
 def job_show(settings: Settings, job_name: str) -> None:
     """Show a job with its spec, as JSON."""
-    raw(settings.client.read_raw(f"/v1/jobs/{job_name}"))
+    body = settings.client.read_raw(f"/v1/jobs/{job_name}")
+    raw(body)
+    if json.loads(body).get("format") == "compose":
+        note("this job was converted from a compose file; its spec uses the keys of a job file")
 
 
 @command("versions")

@@ -305,7 +305,7 @@ def _print_history(history: VolumeHistory, reference: str, *, may_restore: bool)
         row = [standby.copy_node, utc_time(standby.good_until), age(standby.good_until), size]
         if standby.in_sync:
             row[1:3] = "in sync", "–"
-        table(["STANDBY", "GOOD UNTIL", "AGE", "SIZE"], [row])
+        table(["STANDBY", "CURRENT AS OF", "AGE", "SIZE"], [row])
     if history.operations:
         out()
         rows = [_operation_row(operation) for operation in history.operations]

@@ -161,7 +161,7 @@ def _other_volumes(
             # Of the nodes that share an engine, only one knows a restored volume's own name.
             is_better = (item.name, host) not in found or item.reference not in ("", item.name)
             if item.name.startswith(STAGING_PREFIX):
-                continue  # Cube removes its temporary volumes by itself
+                continue  # Cube removes its temporary volumes automatically
             if is_for_groups and is_better and (item.name, host) not in skipped:
                 found[item.name, host] = node, item
     return [found[key] for key in sorted(found)]
