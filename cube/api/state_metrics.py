@@ -134,7 +134,7 @@ METRICS = (
     _cluster("cube_warnings", "Warnings and notes about the cluster itself."),
     _cluster(
         "cube_backup_timestamp_seconds",
-        "When the latest automatic backup was saved; 0 if there is none.",
+        "When the cluster's state was last saved to a [backup] directory; 0 if never.",
     ),
     _cluster(
         "cube_site_certificate_expiry_timestamp_seconds",
@@ -151,7 +151,7 @@ METRICS = (
     ),
     _cluster(
         "cube_volume_backup_timestamp_seconds",
-        "The instant of a volume's latest backup; 0 if there is none.",
+        "When a volume's latest backup was taken; 0 if there is none.",
         "volume",
         "node",
     ),
@@ -183,25 +183,25 @@ METRICS = (
     ),
     _cluster(
         "cube_volume_standby_age_seconds",
-        "The age of the standby's last good copy.",
+        "The age of the standby's last successful copy.",
         "volume",
         "node",
     ),
     _cluster(
         "cube_volume_standby_freeze_seconds",
-        "How long the standby's last good round froze the volume's tasks.",
+        "How long the standby's last successful round froze the volume's tasks.",
         "volume",
         "node",
     ),
     _cluster(
         "cube_volume_standby_sent_bytes",
-        "The bytes that the standby's last good round sent, for all volumes that are copied together.",
+        "Bytes sent in the standby's last successful round, for all volumes that are copied together.",
         "volume",
         "node",
     ),
     _cluster(
         "cube_volume_standby_failed_rounds",
-        "The rounds that have failed since the standby's last good one.",
+        "Failed rounds since the standby's last successful one.",
         "volume",
         "node",
     ),
@@ -219,7 +219,7 @@ METRICS = (
     ),
     _cluster(
         "cube_volume_failovers_unacknowledged",
-        "Failovers whose loss nobody has acknowledged with cube volume ack.",
+        "Failovers whose data loss has not been acknowledged with cube volume ack.",
     ),
 )
 

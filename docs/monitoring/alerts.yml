@@ -1,4 +1,4 @@
-# Alert rules for problems that need human action. docs/guides/monitoring.md explains each rule. `command` suggests
+# Alert rules for problems that need human action. docs/reference/metrics.md explains each rule. `command` suggests
 # what to run next. Failovers, agent restarts and rollouts do not trigger these alerts.
 groups:
   - name: cube

@@ -63,7 +63,7 @@ def configuration(cluster: TestCluster, directory: Path) -> Path:
     The scrape interval is shortened to one second.
     """
     page = (ROOT / "docs/guides/monitoring.md").read_text()
-    found = re.search(r"```yaml\n(.*?)```", page, re.S)
+    found = re.search(r"```yaml\n(rule_files:.*?)```", page, re.S)
     assert found is not None
     text = found[1].replace("/etc/prometheus/alerts.yml", str(MONITORING / "alerts.yml"))
     text = text.replace("/etc/prometheus", str(directory))

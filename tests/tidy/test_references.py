@@ -20,7 +20,7 @@ PAGES = {
 
 
 def test_pages_with_generated_tables_are_found() -> None:
-    expected = {"commands", "compose", "configuration", "drivers", "job-file", "x-cube"}
+    expected = {"commands", "compose", "configuration", "drivers", "job-file", "metrics", "x-cube"}
     assert {page.stem for page in PAGES} >= expected
 
 

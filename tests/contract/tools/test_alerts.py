@@ -245,7 +245,7 @@ def test_prometheus_alerts_fire_in_their_failure_scenarios_but_not_on_leader_fai
 
 
 def test_each_alert_has_a_test_scenario_and_a_row_in_the_docs() -> None:
-    page = (ALERTS.parents[1] / "monitoring.md").read_text()
+    page = (ALERTS.parents[1] / "reference/metrics.md").read_text()
     alert_names = [rule["alert"] for rule in RULES]
     assert set(alert_names) == {title.partition(" ")[0] for title in CASES}
     assert re.findall(r"^\| `(Cube\w+)` \|", page, re.M) == alert_names
