@@ -24,7 +24,7 @@ cube() {
   esac
   case " $* " in *" --detach "* | *" --help "*) detach=() before= ;; esac
   case "$1 $2" in # confirm prompts, as a reader at a terminal would
-  "rm "* | "cp "* | "rollback "* | *" rm" | "node drain" | "cluster rotate-ca") set -- "$@" --yes ;;
+  "rm "* | "cp "* | "rollback "* | *" rm" | "node drain" | "volume import" | "cluster rotate-ca") set -- "$@" --yes ;;
   esac
   if [ "$2 $#" = "set 3" ] && [ /dev/stdin -ef /dev/null ]; then exec 4<<<typed; else exec 4<&0; fi # answer the prompt
   if [ -n "$follows" ]; then

@@ -312,7 +312,8 @@ def describe_salvage(state: ClusterState, standby: Standby | None) -> str:
     return (
         f"the standby's good copy was deleted, but {state.name_of_node(standby.target)} may still "
         f"have another in Docker, as {listed(names, NAMES_SHOWN_MAX)}; that one may be "
-        "inconsistent, so Cube does not start it (docs/reference/volumes.md#if-a-docker-volume-was-deleted)"
+        "inconsistent, so Cube does not start it "
+        "(docs/guides/recover-data.md#if-the-standbys-copy-was-deleted)"
     )
 
 

@@ -77,7 +77,7 @@ def _refuse_standby_copy(state: ClusterState, name: str) -> None:
                     f"{name} belongs to the standby of volume {volume}, and Cube cannot open it",
                     hint=f"docker volume inspect {name}    on {state.name_of_node(node_id)}, shows "
                     "where its files are; they may be inconsistent\n"
-                    "see docs/reference/volumes.md#if-a-docker-volume-was-deleted",
+                    "see docs/guides/recover-data.md#if-the-standbys-copy-was-deleted",
                 )
 
 
