@@ -75,7 +75,7 @@ AUTOSCALE = Section(
     ),
     defaults=Autoscale(),
     intro="Adjusts the number of tasks to their CPU usage, instead of using a fixed `count`. See "
-    "[Scale with the load](production.md#scale-with-the-load).",
+    "[Scale with the load](../guides/everyday-tasks.md#scale-with-the-load).",
 )
 
 

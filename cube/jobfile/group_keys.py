@@ -508,7 +508,7 @@ UPDATE = Section(
         help="How long a new task must be healthy before the next task is replaced. If set, it "
         "applies to every task.",
         example='"30s"',
-        more="../getting-started/your-application.md#how-long-cube-watches-new-tasks",
+        more="../guides/updates.md#how-long-cube-watches-new-tasks",
     ),
     Key(
         "deadline",

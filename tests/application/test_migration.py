@@ -71,7 +71,8 @@ def shell(team: Team, line: str, answer: str = "") -> str:
 
 
 def follow_guide(team: Team, number: int, answer: str = "") -> str:
-    block = read_page(ROOT / "docs/guides/move-from-compose.md").blocks[number]
+    blocks = read_page(ROOT / "docs/guides/move-from-compose.md").blocks
+    block = [one for one in blocks if one.language == "console"][number]
     lines = [line.replace("shop", "notes") for _, line in logical_lines(block)]
     return "".join(shell(team, line, answer) for line in lines)
 

@@ -1,6 +1,6 @@
-"""Tests that a team can follow docs/guides/everyday-tasks.md with the Django application on three hosts.
+"""Tests that a team can follow two guides with the Django application on three hosts.
 
-The commands come from the guide, with the job `shop` renamed to `notes`.
+The commands come from GUIDES, with the job `shop` renamed to `notes`.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from tests.support.servers.receivers import webhook
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
+GUIDES = ("docs/guides/everyday-tasks.md", "docs/guides/notifications.md")
 FILES = ("-f", "compose.yaml", "-f", "compose.test.yaml")
 # Frequent checks keep the deploys short. A new value of DEPLOY replaces only the web tasks.
 OVERRIDE = """
@@ -75,7 +76,8 @@ class Reader:
         self.team = team
         self.commands = [
             line.removeprefix(PROMPT).replace("shop", "notes")
-            for block in read_page(ROOT / "docs/guides/everyday-tasks.md").blocks
+            for guide in GUIDES
+            for block in read_page(ROOT / guide).blocks
             for line in block.lines
             if line.startswith(PROMPT)
         ]
@@ -127,7 +129,9 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield made
 
 
-def test_team_can_do_every_task_in_the_guide_to_running_in_production(team: Team) -> None:
+def test_team_can_do_every_task_in_the_guides_to_everyday_tasks_and_notifications(
+    team: Team,
+) -> None:
     reader = Reader(team)
     deploy(team)
     create_a_superuser_on_a_terminal(reader)
