@@ -61,6 +61,7 @@ nav:
       - reference/configuration.md
       - reference/volumes.md
       - reference/network.md
+      - reference/images.md
       - reference/drivers.md
       - reference/nodes.md
       - reference/applications.md

@@ -209,7 +209,7 @@ SERVICE = {
     "provider": _refused("Docker Compose provider plugins are not supported"),
     "pull_policy": _honoured(
         "docker.pull: always, never, missing; time-based policies are treated as always (see "
-        "images.md)"
+        "docs/reference/images.md)"
     ),
     "pull_refresh_after": _remarked("time-based image pulls are not supported"),
     "read_only": _honoured("docker.read_only"),

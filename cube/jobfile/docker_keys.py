@@ -90,7 +90,7 @@ DOCKER = Section(
         type=Keyword(choices=("missing", "always", "never")),
         help="When to look up a tag in its registry: `missing` (if the node lacks the image), "
         "`always` (on each `cube run`) or `never`. All tasks of a version run the same image.",
-        more="../guides/images.md#tags-of-other-registries",
+        more="images.md#tags-of-other-registries",
     ),
     Key(
         "platform",

@@ -62,7 +62,7 @@ MIDDLEWARE = Section(
         help="The IPv4 addresses and ranges that may send requests. Others get status 403.",
         example='["192.0.2.0/24"]',
         default_note="everyone",
-        more="network.md#logins-and-allow-lists",
+        more="../guides/domains.md#logins-and-allow-lists",
     ),
     Key(
         "basic_auth",
@@ -76,7 +76,7 @@ MIDDLEWARE = Section(
         "`user_header` names a request header that gets the user's name.",
         example='{ secret = "staging-users" }',
         default_note="no login",
-        more="network.md#logins-and-allow-lists",
+        more="../guides/domains.md#logins-and-allow-lists",
     ),
     Key(
         "redirect_from",

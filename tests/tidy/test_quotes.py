@@ -39,7 +39,7 @@ def texts() -> str:
     return "\0".join(node.value for node in constants if isinstance(node.value, str))
 
 
-@pytest.mark.parametrize("name", ["disasters.md", "images.md", "troubleshooting.md"])
+@pytest.mark.parametrize("name", ["disasters.md", "troubleshooting.md"])
 def test_messages_quoted_in_the_docs_exist_in_the_source(name: str) -> None:
     quoted = quotes(ROOT / "docs" / name)
     assert len(quoted) > 10

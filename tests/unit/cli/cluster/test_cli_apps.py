@@ -213,7 +213,7 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
 
 def test_application_guide_shows_the_run_command_with_the_build_flag() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
-    guide = (Path(__file__).parents[4] / "docs/reference/applications.md").read_text()
+    guide = (Path(__file__).parents[4] / "docs/guides/pipelines.md").read_text()
     assert "cube run --build compose.yaml" in guide
 
 
