@@ -16,7 +16,7 @@ safety margin only has to cover clock drift and delays, not elections.
 Times are monotonic, because setting the wall clock forward must not end a wait.
 
 If the agent is dead, a process is stopped by its supervisor, and a container by its guard
-(drivers/docker/leases). docs/guides/recover-cluster.md lists the cases in which the guarantee does not hold, such
+(drivers/docker/leases). docs/reference/nodes.md lists the cases in which the guarantee does not hold, such
 as a paused virtual machine. Tasks receive CUBE_FENCE to protect themselves in those cases.
 """
 
