@@ -11,8 +11,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADINGS = ("Cube says", "what Cube says")
-# this text comes from the kernel, not from Cube's source
-KERNEL_MESSAGE = "disk: No space left on device"
 
 
 def quotes(page: Path) -> list[str]:
@@ -39,11 +37,9 @@ def texts() -> str:
     return "\0".join(node.value for node in constants if isinstance(node.value, str))
 
 
-@pytest.mark.parametrize("name", ["disasters.md", "troubleshooting.md"])
+@pytest.mark.parametrize("name", ["recover-cluster.md", "troubleshooting.md"])
 def test_messages_quoted_in_the_docs_exist_in_the_source(name: str) -> None:
-    quoted = quotes(ROOT / "docs" / name)
+    quoted = quotes(ROOT / "docs" / "guides" / name)
     assert len(quoted) > 10
-    parts = [
-        (quote, part) for quote in quoted for part in quote.removesuffix(KERNEL_MESSAGE).split("…")
-    ]
+    parts = [(quote, part) for quote in quoted for part in quote.split("…")]
     assert not [quote for quote, part in parts if part.strip() and part not in texts()]
