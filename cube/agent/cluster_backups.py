@@ -29,7 +29,7 @@ def cluster_backup_loops(
 ) -> Loops:
     """Return the loops that back up the cluster's state and images.
 
-    Also set `node.repository_fault`, so that the node reports failed backups.
+    Also set `node.repository_fault` and `node.repository_saved_at_ms`, which the node reports.
     """
 
     @cache
@@ -59,6 +59,7 @@ def cluster_backup_loops(
         for part in Part
     }
     node.repository_fault = lambda: next((loop.fault for loop in loops.values() if loop.fault), "")
+    node.repository_saved_at_ms = lambda: loops[f"saving {Part.STATE.value}"].saved_at_ms
     return {name: node.supervisor.keep_running(name, loop.run) for name, loop in loops.items()}
 
 

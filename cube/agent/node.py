@@ -80,6 +80,8 @@ class Node:
 
     # returns why this node cannot save the cluster in the backup repository; the agent sets it
     repository_fault: Callable[[], str] = str
+    # returns when this node last saved the cluster's state there, or 0
+    repository_saved_at_ms: Callable[[], int] = int
 
     def __init__(
         self,
@@ -376,7 +378,7 @@ class Node:
             applied_index=self.log.status().applied_index,
             clock_off_ms=self._outside.time.off_ms(),
             failing=self.supervisor.failing,
-            backup_at_ms=self._backups.saved_at_ms,
+            backup_at_ms=max(self._backups.saved_at_ms, self.repository_saved_at_ms()),
             backup_fault=self._backups.fault or self.repository_fault(),
         )
 

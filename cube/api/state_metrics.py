@@ -134,7 +134,7 @@ METRICS = (
     _cluster("cube_warnings", "Warnings and notes about the cluster itself."),
     _cluster(
         "cube_backup_timestamp_seconds",
-        "When the cluster's state was last saved to a [backup] directory; 0 if never.",
+        "When the cluster's state was last backed up; 0 if never.",
     ),
     _cluster(
         "cube_site_certificate_expiry_timestamp_seconds",

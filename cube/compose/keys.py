@@ -104,7 +104,7 @@ SERVICE = {
     ),
     "build": _honoured(
         "`cube run --build` builds the image and pushes it to the cluster; without --build, the "
-        "image must already be in the cluster. `image` defaults to PROJECT-SERVICE"
+        "cluster's copy is used, or else `image` is pulled. `image` defaults to PROJECT-SERVICE"
     ),
     "cap_add": _honoured("docker.cap_add"),
     "cap_drop": _honoured("docker.cap_drop"),

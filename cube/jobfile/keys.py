@@ -225,6 +225,7 @@ GROUP = Section(
         "become healthy.",
         example='["stock/api"]',
         needs='depends_on = ["stock/api"]',
+        needs_note="`depends_on`",
     ),
     Key(
         "on_partition",

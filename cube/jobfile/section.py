@@ -61,6 +61,7 @@ class Key:
     default_note: str = ""
     default_varies: bool = False  # if True, the default value is omitted from the JSON schema
     needs: str = ""  # a TOML line that must accompany this key
+    needs_note: str = ""  # text that the reference shows instead, if that line is only an example
     more: str = ""  # a link to further documentation
 
     def __post_init__(self) -> None:

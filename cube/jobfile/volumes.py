@@ -175,6 +175,7 @@ VOLUME = Section(
         f"{format_duration(FAILOVER_AFTER_MS_MIN)}. For `postgres`, the default is "
         f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}.",
         needs='max_loss = "5m"',
+        needs_note="`max_loss` or a `postgres` standby",
     ),
     defaults=VolumeOptions(),
     intro="Options for the named volume `X`, which a group must mount. Changing them does not "

@@ -46,7 +46,8 @@ class ClusterBackupLoop:
     """A loop that backs up the cluster's state or its images daily, and soon after a change.
 
     Every node runs the loop, but only one writes. `fault` explains why the last attempt failed, and
-    is normally empty. `barrier` is the Raft log's read barrier.
+    is normally empty. `saved_at_ms` is the time of this agent's last backup, or 0. `barrier` is the
+    Raft log's read barrier.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class ClusterBackupLoop:
         self._barrier = barrier
         self._saved: SavedPart | None = None
         self._forgot_at_ms: int | None = None
+        self.saved_at_ms = 0
         self.fault = ""
 
     async def run(self) -> None:
@@ -96,6 +98,7 @@ class ClusterBackupLoop:
             self._report(error, state)
             return RETRY_MS
         self._saved, self.fault = SavedPart(self._content(state), self._clock.monotonic_ms()), ""
+        self.saved_at_ms = self._clock.now_ms()
         _log.info("cluster_saved part=%s index=%d", self._part.value, state.index)
         await self._forget_old(state)
         return POLL_INTERVAL_MS

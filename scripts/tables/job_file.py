@@ -252,7 +252,7 @@ def _description(key: Key) -> str:
         text = key.process_help.lstrip("+")
         parts.append(f"Processes: {text[0].lower()}{text[1:]}")
     if key.needs:
-        parts.append(f"Requires `{key.needs}`.")
+        parts.append(f"Requires {key.needs_note or f'`{key.needs}`'}.")
     if key.more:
         parts.append(f"[More]({key.more})")
     return " ".join(parts)

@@ -44,10 +44,11 @@ def test_every_link_in_the_docs_resolves(page: Path) -> None:
 def search_directories(file: Path) -> Iterator[Path]:
     """Yield the directories in which to look for a page mentioned in `file`.
 
-    These are the file's ancestor directories and docs/.
+    These are the file's ancestor directories and docs/, and docs/reference/, because the code has
+    text for the pages that are generated there.
     """
     yield from (folder for folder in file.parents if folder.is_relative_to(ROOT))
-    yield ROOT / "docs"
+    yield from (ROOT / "docs", ROOT / "docs" / "reference")
 
 
 def test_every_page_mentioned_in_code_or_docs_exists() -> None:

@@ -37,9 +37,9 @@ def texts() -> str:
     return "\0".join(node.value for node in constants if isinstance(node.value, str))
 
 
-@pytest.mark.parametrize("name", ["recover-cluster.md", "troubleshooting.md"])
+@pytest.mark.parametrize("name", ["guides/recover-cluster.md", "guides/troubleshooting.md"])
 def test_messages_quoted_in_the_docs_exist_in_the_source(name: str) -> None:
-    quoted = quotes(ROOT / "docs" / "guides" / name)
+    quoted = quotes(ROOT / "docs" / name)
     assert len(quoted) > 10
     parts = [(quote, part) for quote in quoted for part in quote.split("…")]
     assert not [quote for quote, part in parts if part.strip() and part not in texts()]

@@ -60,7 +60,7 @@ def _print_cluster(settings: Settings, client: Client) -> None:
             f"Floating address {floating.address} on {floating.node or style.paint('no node', 'red')}"
         )
     if cluster.last_backup_at:
-        out(f"Last backup {age(cluster.last_backup_at)} ago")
+        out(f"Cluster state backed up {age(cluster.last_backup_at)} ago")
     if jobs:
         print_verdict(client)
     print_problems(client.attention(), "cube status")

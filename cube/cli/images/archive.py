@@ -386,7 +386,9 @@ def _spooled(stream: IO[bytes]) -> Iterator[IO[bytes]]:
         try:
             shutil.copyfileobj(stream, spooled, PIECE_BYTES)
         except OSError as error:
-            what = f"cannot write a copy of the archive to {tempfile.gettempdir()}: {error.strerror}"
+            what = (
+                f"cannot write a copy of the archive to {tempfile.gettempdir()}: {error.strerror}"
+            )
             raise CommandError(FAILED, what, hint="TMPDIR=/var/tmp cube image push …") from None
         spooled.seek(0)
         yield spooled

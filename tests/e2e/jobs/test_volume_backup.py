@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -148,9 +149,8 @@ def test_restored_cluster_writes_nothing_to_the_repository_until_it_takes_over(
     cluster.cube("secret", "set", "backup/password", str(password))
     cluster.cube("cluster", "settings", f"volume_repository={repository}")
     cluster.cube("volume", "backup", "drill_data")
-    cluster.wait_for(
-        "the state is saved", lambda: "cluster_saved" in cluster.nodes[0].log.read_text()
-    )
+    status = partial(cluster.nodes[0].get, "/v1/status")
+    cluster.wait_for("the state's backup is reported", lambda: status()["last_backup_at"])
     cluster.stop()
     wait_for("restic has ended", lambda: not list(repository.glob("locks/*")))
 

@@ -104,7 +104,7 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     [
         ("", "priority", "1 to 100", "50"),
         ("", "type", "`service`, `batch`, `system`, `cron`", REQUIRED),
-        ("cron", "timezone", "text", '"UTC"'),
+        ("cron", "timezone", "string", '"UTC"'),
         ("groups.X", "command", "list of strings", ""),
         ("groups.X.resources", "disk", "size", "0"),
         ("groups.X.resources", "cpu_max", "cores", ""),
