@@ -153,7 +153,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
         elif reading.inputs.variables is None:
             section.error(
                 "environment",
-                f"{shown(name)} has no value, and the API has no environment",
+                f"{shown(name)} has no value, and no variables were sent with the file",
                 "use NAME=VALUE, or deploy with `cube run FILE`",
             )
         elif name in reading.inputs.variables:
