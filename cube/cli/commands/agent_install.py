@@ -61,7 +61,7 @@ def node_options(command: F) -> F:
     "--user",
     metavar="USER",
     help="Run the agent as this user (default: root), creating the user if needed. Without "
-    "root, there is no network between tasks.",
+    "root, the network between tasks is unavailable.",
 )
 def install(join_token: str | None, token_file: str | None, user: str | None, **flags: Any) -> int:
     """Install the agent as a systemd service.
