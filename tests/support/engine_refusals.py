@@ -30,7 +30,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     *[
         (
             f'mounts = [{{ type = "tmpfs", target = "/d" }}, {{ type = "tmpfs", target = "{same}" }}]',
-            "mounts[1].target", "another mount", _mounts("/d", same),
+            "mounts[1].target", "already has a mount", _mounts("/d", same),
         )
         for same in ("/d", "/d/", "//d", "/./d/.")
     ],

@@ -199,6 +199,6 @@ def test_cluster_is_saved_after_a_theft_in_a_repository_made_with_a_new_password
     password.write_text("fresh")
     cluster.cube("secret", "set", "backup/password", str(password), "--yes")
     cluster.cube("cluster", "settings", f"volume_repository={repository}")
-    assert "thief" not in cluster.cube("status", code=None).stdout
+    assert "attacker" not in cluster.cube("status", code=None).stdout
     wait_for("the state is saved", lambda: list(repository.glob("snapshots/*")), SCHEDULE_WAIT_S)
     cluster.stop()

@@ -58,6 +58,6 @@ async def test_corrupt_blob_aborts_the_download_and_is_discarded(tmp_path: Path)
                 async for _ in sending.pieces:
                     pass
 
-        with pytest.raises(Unavailable, match="broke off"):
+        with pytest.raises(Unavailable, match="lost the connection"):
             await take()
         assert not first.has(digest)

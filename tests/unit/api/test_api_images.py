@@ -99,7 +99,7 @@ async def test_image_signature_is_not_listed_as_an_image() -> None:
         (f"shop/web@{ONE}", [ONE]),
         ("shop/web@111111111111", [ONE]),
         ("shop/wob", "did you mean shop/web?"),
-        ("shop/web:2", "shop/web has 1"),
+        ("shop/web:2", "tags of shop/web: 1"),
         ("docker.io/api", "GET /v1/images lists them"),
     ],
 )

@@ -108,7 +108,7 @@ async def test_compromised_leader_is_removed_even_though_it_is_up() -> None:
         assert "n2" not in api.world.state.node_names
 
 
-@pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
+@pytest.mark.parametrize(("name", "reason"), [("n1", "was sent to n1"), ("n2", "no quorum")])
 async def test_compromised_node_cannot_be_removed_through_its_own_api_or_if_quorum_would_be_lost(
     name: str, reason: str
 ) -> None:

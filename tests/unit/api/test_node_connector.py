@@ -45,6 +45,6 @@ async def test_request_is_not_sent_when_a_different_node_answers_at_the_address(
         assert await get(a, address, {address: {NodeId("b")}}) == "hello hello"
         assert auth_headers == ["Bearer secret", "Bearer secret"]
         for wrong in ({address: {NodeId("c")}}, {"127.0.0.1:1": {NodeId("b")}}, {}):
-            with pytest.raises(aiohttp.ClientConnectionError, match="node b answers at"):
+            with pytest.raises(aiohttp.ClientConnectionError, match="node b responded at"):
                 await get(a, address, wrong)
     assert len(auth_headers) == 2

@@ -67,7 +67,7 @@ async def test_config_show_returns_the_stored_value_unchanged(api: Served, tmp_p
     ("words", "stdin", "expected"),
     [
         (("secret", "set", "db"), b"", "the value of db is empty"),
-        (("secret", "set", "db"), bytes(SECRET_BYTES_MAX + 1), "more than 65536 bytes"),
+        (("secret", "set", "db"), bytes(SECRET_BYTES_MAX + 1), "larger than 65536 bytes"),
         (("secret", "set", "db", "canary"), b"", "not accepted on the command line"),
         (("secret", "st", "db", "canary"), b"", "try: cube secret set db\n"),
         (("config", "set", "a/b"), b"x", "letters, digits"),

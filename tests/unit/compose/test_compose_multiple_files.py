@@ -605,7 +605,7 @@ def test_messages_about_an_inactive_service_list_its_profiles() -> None:
     )
     notes = read({MAIN: PROFILES}, profiles=("w",)).notes
     assert "services.b: is skipped: none of its profiles (x, y) is active" in notes
-    assert 'profiles: no service has the profile "w"; there are x, y, z' in notes
+    assert 'profiles: no service has the profile "w"; available profiles: x, y, z' in notes
     assert (
         'profiles: no service has the profile "w"; the project defines no profiles'
         in read({MAIN: text({"a": {"image": "a"}})}, profiles=("w",)).notes

@@ -61,7 +61,7 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"labels": {"cube.x": "y"}}, 'labels."cube.x"', "is reserved for Cube"),
         ({"depends_on": ["wep"]}, "depends_on.wep", "there is no such service (did you mean `web`?)"),
         ({"depends_on": ["web"]}, "depends_on", "cannot refer to itself"),
-        ({"depends_on": [[1]]}, "depends_on[0]", "must specify a service"),
+        ({"depends_on": [[1]]}, "depends_on[0]", "must be a service name"),
         ({"depends_on": {"web": {"condition": "x"}}}, "depends_on.web.condition", "is not accepted"),
         ({"healthcheck": {"test": []}}, "healthcheck.test", "is required"),
         ({"healthcheck": {"test": ["curl", "x"]}}, "healthcheck.test", '"curl" is not a valid first item'),

@@ -93,10 +93,10 @@ def test_credentials_other_than_a_login_are_refused_without_being_quoted(line: b
 @pytest.mark.parametrize(
     ("address", "credentials", "problem"),
     [
-        ("sftp:ann@host:dir", b"", "lack SSH_PRIVATE_KEY and SSH_HOST_KEY"),
+        ("sftp:ann@host:dir", b"", "missing SSH_PRIVATE_KEY and SSH_HOST_KEY"),
         ("sftp:ann@host:dir", b"SSH_PRIVATE_KEY=~/.ssh/id_rsa", "base64 -w0"),
         ("sftp:ann@host:dir", b"SSH_HOST_KEY=SHA256:abc", "ssh-keyscan"),
-        ("rclone:box:dir", b"RCLONE_CONFIG_OTHER_TYPE=ftp", "lack RCLONE_CONFIG_BOX_TYPE"),
+        ("rclone:box:dir", b"RCLONE_CONFIG_OTHER_TYPE=ftp", "missing RCLONE_CONFIG_BOX_TYPE"),
     ],
 )
 def test_incomplete_login_is_explained(address: str, credentials: bytes, problem: str) -> None:

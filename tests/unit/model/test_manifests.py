@@ -103,7 +103,7 @@ def test_manifest_subject_artifact_type_and_annotations_are_parsed() -> None:
         (image(config={**part("a"), "digest": "sha256:../../x"}), OCI_IMAGE, "expected sha256:"),
         (image(subject={"digest": "x"}), OCI_IMAGE, "invalid subject digest"),
         (image(layers=[{"digest": f"sha256:{n:064x}", "size": 1} for n in range(2_001)]), OCI_IMAGE,
-         "at most 2000 blobs"),
+         "blobs; the limit is 2000"),
         ([], OCI_IMAGE, "invalid manifest"),
     ],
 )  # fmt: skip

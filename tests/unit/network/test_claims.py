@@ -57,7 +57,7 @@ def test_firewall_accept_rule_is_inserted_after_the_docker_user_jump(
     assert accept_position("\n".join(["-P FORWARD DROP", *rules]), "cube1") == expected
 
 
-TIMEOUT = Unavailable("nft has not ended after 20 s")
+TIMEOUT = Unavailable("nft timed out after 20s")
 FAILURE = Mesh(MeshKind.ENGINE, reason="nft failed")
 
 
@@ -101,5 +101,5 @@ async def test_hanging_nft_command_is_reported_as_a_timeout_and_not_as_missing_n
     host = network.LinuxNetwork(
         FileDisk(tmp_path), interface="cube", port=7703, address="10.0.0.1", owner=""
     )
-    with pytest.raises(Unavailable, match="nft has not ended"):
+    with pytest.raises(Unavailable, match="nft timed out"):
         await host.detect_capabilities()

@@ -238,7 +238,9 @@ def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None
 def test_notice_names_what_a_new_version_makes_public(
     old: GroupSpec, new: GroupSpec, expected: str
 ) -> None:
-    found = [notice.partition(": makes ")[2] for notice in notices(shop(old), shop(new), LEVEL)]
+    found = [notice.partition(": ")[2] for notice in notices(shop(old), shop(new), LEVEL)]
+    if expected.startswith("port"):
+        expected = f"makes {expected}"
     assert found == ([expected] if expected else [])
 
 

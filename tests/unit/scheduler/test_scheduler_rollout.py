@@ -325,7 +325,7 @@ def test_explanation_reports_unpromoted_canaries_and_a_paused_rollout() -> None:
     assert gated.suggestions == ("cube deployment promote web.v2",)
     steer(cluster, DeploymentAction.PAUSE)
     [paused] = explain(cluster.state, cluster.now_ms, "web")
-    assert "web.v2 is paused: paused by hand" in paused.summary
+    assert "web.v2 is paused: paused manually" in paused.summary
     assert paused.suggestions[0] == "cube deployment resume web.v2"
 
 

@@ -61,7 +61,7 @@ def test_next_bootstrap_step_of_a_node_depends_on_what_its_peers_report(
         (None, host_views(view(A), view(B), view(B)), "2 nodes"),
         (None, host_views(view(A), view(B)), "2 nodes"),
         (None, host_views(view(B), view(C), view(NodeId("d"))), "does not contain this node"),
-        (None, host_views(view(A), view(B, expect=5), view(C)), "differs at b"),
+        (None, host_views(view(A), view(B, expect=5), view(C)), "is different on b"),
         (A, host_views(view(A, A), view(B), view(C, A)), "every node"),
         (A, host_views(view(A, A), view(B, C), view(C, A)), "every node"),
         (NodeId("gone"), host_views(view(A, NodeId("gone")), view(B), view(C)), "gone"),

@@ -172,7 +172,9 @@ async def test_export_writes_a_private_file_with_the_archive_of_the_volumes_node
     assert (read(file.read_bytes()) == ARCHIVE, file.stat().st_mode & 0o777) == (True, 0o600)
 
 
-@pytest.mark.parametrize(("sent", "text"), [(b"", "rsync is not installed"), (b"x", "broke off")])
+@pytest.mark.parametrize(
+    ("sent", "text"), [(b"", "rsync is not installed"), (b"x", "was interrupted")]
+)
 async def test_export_that_fails_keeps_the_existing_file(
     shop: Shop, file: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes, text: str
 ) -> None:

@@ -118,4 +118,4 @@ async def test_cluster_is_not_saved_in_a_repository_that_a_stolen_password_ever_
         action, _, password = step.partition("-")
         actions[action](password.encode())
     assert not await saver.saves_after(INTERVAL_MS)
-    assert "thief" in warned(saver)
+    assert "an attacker may be able to read" in warned(saver)

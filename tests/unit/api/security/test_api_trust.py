@@ -175,9 +175,9 @@ async def test_join_token_rotation_replaces_all_join_tokens_with_one_new_token(
     [
         ({"lifetime": "soon"}, "lifetime"),
         ({"lifetime": 0}, "lifetime"),
-        ({"uses": 0}, "nodes"),
+        ({"uses": 0}, "1 to 250 uses"),
         ({"uses": 1.5}, "uses"),
-        ({"uses": 251}, "nodes"),
+        ({"uses": 251}, "1 to 250 uses"),
         ({"description": "a\nb"}, "description"),
         ({"role": "node"}, "role"),
     ],

@@ -453,8 +453,9 @@ async def test_viewer_reads_a_compose_job_but_no_config_that_holds_a_variable(
 ) -> None:
     async with deployed(tmp_path) as (api, run):
         assert api.world.state.job_named("pay").spec.confidential == ("MARK-dotenv",)
-        _, text = await run("job show pay -o json")
-        assert json.loads(text)["spec"]["groups"]["web"]["env"] == {"STRIPE": "(hidden)"}
+        token = bearer(IDS["viewer"])["Authorization"].split()[1]
+        shown = await cube(api, "job show pay -o json", cwd=tmp_path, CUBE_TOKEN=token)
+        assert json.loads(shown.out)["spec"]["groups"]["web"]["env"] == {"STRIPE": "(hidden)"}
         assert await run("config show pay_plain") == (0, "workers = 1")
         others = [one.name for one in api.world.state.stored.values() if one.name != "pay_plain"]
         assert len(others) == 3

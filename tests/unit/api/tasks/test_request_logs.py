@@ -129,7 +129,7 @@ async def test_node_of_an_older_release_is_named(
     monkeypatch.setattr(request_logs._RequestSources, "resource", "unknown")
     async with shop(tmp_path) as cluster:
         too_old = "the node's version of Cube is too old for this request"
-    assert await cluster.paths() == ["/0", "/2", "/4", too_old]
+        assert await cluster.paths() == ["/0", "/2", "/4", too_old]
 
 
 async def test_command_prints_requests_as_text_and_as_json(tmp_path: Path) -> None:

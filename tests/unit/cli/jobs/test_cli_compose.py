@@ -204,7 +204,7 @@ def test_common_mistakes_in_file_arguments_get_helpful_errors(tmp_path: Path) ->
         (("plan", "compose.yaml", "--profile", "a,b"), "--profile accepts a single profile"),
         (("plan", "compose.yaml", "--profile", ""), "--profile accepts a single profile"),
         (("job", "convert", "-f", "-", "-f", "-"), "standard input can only be read once"),
-        (("job", "convert", *("-f", "compose.yaml") * 17), "at most 16 are merged"),
+        (("job", "convert", *("-f", "compose.yaml") * 17), "17 files; the limit is 16"),
     ):
         done = cube_alone("--addr", "127.0.0.1:1", *arguments, cwd=tmp_path)
         assert (done.code, expected in done.err) == (2, True), (arguments, done.err)

@@ -157,7 +157,7 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
         world.do(c.SetEligibility(world.state.node_names["n2"], eligible=False))
         code, out, _ = await cube(api, "plan", "lose", "n1")
         assert code == 3
-        assert out[3:5] == ["shop.web.0  n1   –", "shop.web.1  n1   –"]
+        assert out[3:5] == ["shop.web.0  n1    –", "shop.web.1  n1    –"]
         assert "2 tasks could not be placed:" in out
         assert any("n2  node is cordoned" in line for line in out)
         code, out, _ = await cube(api, "plan", "lose", "n1", "-o", "json")

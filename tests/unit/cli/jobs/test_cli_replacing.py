@@ -128,7 +128,7 @@ async def test_run_command_without_name_does_not_replace_a_job_running_another_s
         assert (await run(api, "--", "python3", "a.py"))[0] == OK
         assert (await run(api, "--", "python3", "a.py", "-v"))[0] == OK
         code, err = await run(api, "--", "python3", "b.py")
-        assert (code, "it runs a.py" in err) == (USAGE, True)
+        assert (code, "the existing job runs a.py" in err) == (USAGE, True), err
         assert (await run(api, "--name", "python3", "--", "python3", "b.py"))[0] == OK
 
 
