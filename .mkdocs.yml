@@ -2,17 +2,10 @@
 site_name: Cube
 site_description: A container orchestrator for teams that have outgrown Docker Compose.
 site_dir: .build/site
-strict: true
-validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
 theme:
-  name: material
   font: false # do not send readers to a font service
   icon:
-    logo: material/cube-outline
+    logo: lucide/box
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }

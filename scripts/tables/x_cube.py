@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from tables.job_file import contents, table
 
+from cube.compose.terms import error_in_compose_terms
+
 
 class Part(NamedTuple):
     """A section of the page.
@@ -145,5 +147,6 @@ services:
 def reference() -> str:
     parts = [contents(part.title for part in PARTS)]
     for title, path, example, keys in PARTS:
-        parts += [f"## {title}", f"```yaml\n{example.strip()}\n```", table(path, keys)]
+        rows = error_in_compose_terms(table(path, keys)).replace("| table |", "| map |")
+        parts += [f"## {title}", f"```yaml\n{example.strip()}\n```", rows]
     return "\n\n".join(parts)

@@ -67,6 +67,14 @@ def test_every_page_mentioned_in_code_or_docs_exists() -> None:
     assert not missing, f"these references point to missing pages or headings: {missing}"
 
 
+def test_every_page_is_in_the_sites_navigation_and_in_the_index() -> None:
+    docs = ROOT / "docs"
+    pages = {str(page.relative_to(docs)) for page in docs.rglob("*.md")}
+    assert set(re.findall(r"\S+\.md", (ROOT / ".mkdocs.yml").read_text())) == pages
+    index = {path for path, _ in _LINK.findall((docs / "README.md").read_text())}
+    assert index == pages - {"README.md"}
+
+
 def test_readme_is_shorter_than_150_lines() -> None:
     lines = (ROOT / "README.md").read_text(encoding="utf-8").splitlines()
     assert len(lines) < 150, "move details that new users do not need to docs/"
