@@ -173,6 +173,8 @@ copy_settings
 ask "select coalesce((select case when active then 'streaming' else '$condition' end
     from pg_replication_slots where slot_name = '$name' and wal_status <> 'lost'), 'lost')"
 """
+_OLDEST_SEGMENT = """select min(substr(name, 9)) from pg_ls_dir('pg_wal', true, false) name
+    where name ~ '^[0-9A-F]{24}$'"""
 RESERVE = f"""{_STANDBY}
 ask "select system_identifier, timeline_id, (select sum(pg_database_size(oid)) from pg_database)
     from pg_control_system(), pg_control_checkpoint()"
@@ -181,16 +183,21 @@ rm -f $run/started {LAST_ERROR}
 ask "select pg_drop_replication_slot(slot_name) from pg_replication_slots
     where slot_name = '$name'" >/dev/null
 ask "select pg_create_physical_replication_slot('$name', true)" >/dev/null
-ask "select min(substr(name, 9)) from pg_ls_dir('pg_wal', true, false) name
-    where name ~ '^[0-9A-F]{{24}}$'"
+ask "{_OLDEST_SEGMENT}"
 ask "select convert_from(pg_read_binary_file('pg_wal/' || upper(lpad(to_hex(timeline_id), 8, '0'))
     || '.history', 0, 1000000, true), 'UTF8') from pg_control_checkpoint()"
 """
 EXPLAIN = f"cat {LAST_ERROR} 2>/dev/null || echo 'its log gives no reason'"
 CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
+# pg_rewind succeeds even if the primary lacks the WAL that the copy must replay next, as one that was
+# seeded after the fork does. The label begins with "START WAL LOCATION: 0/3000028 (file NAME)".
 REWIND = f"""{_STANDBY}
 rm -f "$PGDATA/postmaster.pid"
 pg_rewind -D "$PGDATA" --source-server "${{login% options=*}} options=-cjit=off" >&2
+[ -e "$PGDATA/backup_label" ] || exit 0
+first=$(head -n 1 "$PGDATA/backup_label" | cut -d '(' -f 2 | cut -c 14-29 | tr -cd 0-9A-F)
+[ "$(ask "select ({_OLDEST_SEGMENT}) <= '$first'")" = t ] ||
+    {{ echo 'the primary no longer has the WAL from before the fork' >&2; exit 1; }}
 """
 ERASE = f"""{_STANDBY}
 mkdir -p "$PGDATA"

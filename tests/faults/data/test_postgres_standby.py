@@ -291,6 +291,26 @@ def test_turning_the_option_off_leaves_a_plain_database(bank: Bank) -> None:
     bank.check_ledger()
 
 
+def test_old_home_is_seeded_if_the_next_primary_never_had_its_wal(bank: Bank) -> None:
+    bank.team.cube("rm", "--purge", "--yes", "bank")  # so that no host has an old copy
+    cluster, bank = bank.team.cluster, Bank(bank.team)
+    bank.deploy()
+    first, second, third = bank.wait_until_in_sync()
+    with bank.writing():
+        bank.pull_plug(first)
+        bank.wait_for_commit()
+        assert bank.wait_until_in_sync()[:2] == (second, third)
+        bank.power_on(first)
+        bank.team.command_host = third.number
+        bank.wait("all nodes are ready", lambda: cluster.all_ready(len(cluster.agents)))
+        bank.pull_plug(second)
+        bank.wait_for_commit()
+        assert bank.wait_until_in_sync()[:2] == (third, first)
+        bank.power_on(second)
+    assert fills(first)[-1] == "seed"
+    bank.check_ledger()
+
+
 def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     bank: Bank,
 ) -> None:
