@@ -9,8 +9,6 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-COLUMNS = 100
-
 
 class Timeline:
     """A list of commands with their output, and of events. Consecutive events are sorted by time."""
@@ -34,7 +32,8 @@ class Timeline:
         return "\n".join(line.plain for line in self._lines)
 
     def save_svg(self, path: Path) -> None:
-        console = Console(record=True, width=COLUMNS, file=io.StringIO())
+        width = max(map(len, str(self).splitlines()))
+        console = Console(record=True, width=width, file=io.StringIO())
         console.print(*self._lines[:-1], sep="\n")
         svg = console.export_svg(title="A host loses power", unique_id="t")
         # A picture on GitHub cannot load fonts.

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import threading
 import time
 import uuid
@@ -42,7 +43,7 @@ pytestmark = [
 BACK_WITHIN_S = 60.0
 PAUSE_S = 0.2  # between a visitor's writes
 STEADY_WRITES = 10  # this many in a row show that the site is back
-PLAN, VOLUMES = "cube plan lose", "cube volume ls"
+PLAN, TASKS = "cube plan lose", "cube ps notes"
 RECORDING = os.environ.get("CUBE_TEST_RECORDING")
 
 
@@ -104,15 +105,16 @@ def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_pow
         failovers = []
         for number, host in enumerate(reader.bed.hosts, 1):
             timeline = Timeline()
-            timeline.add_command(PLAN, reader.follow(STEPS[PLAN]).splitlines()[-1])
-            timeline.add_command(VOLUMES, volumes := reader.follow(STEPS[VOLUMES]))
+            timeline.add_command(TASKS, tasks := reader.follow(STEPS[TASKS]))
             cut_power(reader, number, ledger, timeline)
             print(timeline)
-            if volumes.splitlines()[1].split()[1] == host.name:
+            if re.search(rf"(?m)^notes\.db\.0 +{host.name} +running", tasks):
                 failovers.append(timeline)
-            host.power_on()
-            reader.bed.network.set_plugged(number, True)
-        reader.follow(STEPS[PLAN])
+            # The host may bring an old database back, which must not accept these writes.
+            with Writer(reader.visitor(), ledger).writing():
+                host.power_on()
+                reader.bed.network.set_plugged(number, True)
+                reader.follow(STEPS[PLAN])
         assert ledger <= stored_notes(reader)
     assert failovers
     if RECORDING:
@@ -178,7 +180,7 @@ def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline)
     assert ledger <= stored_notes(reader)
     summary = f"all {len(ledger)} confirmed writes are in the database"
     timeline.add_event(time.monotonic() - cut_at, summary)
-    timeline.add_command(VOLUMES, reader.follow(STEPS[VOLUMES]))
+    timeline.add_command(TASKS, reader.follow(STEPS[TASKS]))
 
 
 def last_visitor_sent_to(reader: Reader, address: str) -> Visitor:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from cube.cli.examples import EXAMPLES, examples_of
@@ -67,6 +68,14 @@ def test_every_example_file_in_the_docs_is_valid(page: Page) -> None:
     assert not problems, "\n".join(
         ["fix the example, or write <!-- not run: REASON --> above it:", *problems]
     )
+
+
+def test_readme_shows_the_compose_file_that_the_tutorial_tests() -> None:
+    readme, tutorial = (
+        [yaml.safe_load(one.text) for one in PAGES[name].blocks if one.file == "compose.yaml"]
+        for name in ("README.md", "docs/getting-started/three-hosts.md")
+    )
+    assert readme == tutorial
 
 
 def test_every_command_has_examples_in_its_help() -> None:
