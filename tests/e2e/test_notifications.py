@@ -90,7 +90,7 @@ def test_survivor_of_two_reports_the_loss_and_shows_that_its_lease_has_ended(
         lost = f"no quorum, as seen from {survivor.name}"
         cluster.wait_for(lost, lambda: lost in hook.titles)
         assert f"not responding: {voter.name};" in hook.messages[0][1]
-        assert "tasks of leased stop" in hook.messages[0][1]
+        assert "tasks of leased will stop" in hook.messages[0][1]
         wanted = {voter.name: "lost", survivor.name: "failed"}
         cluster.wait_for(
             "the survivor shows both tasks as ended",

@@ -75,7 +75,7 @@ def test_exec_runs_on_node_that_hosts_task_and_logs_the_caller(cluster: TestClus
         )
         assert done.stdout == "given\nshop.web.0\n"
     assert (
-        "no nonsense in PATH"
+        "nonsense not found in PATH"
         in cluster.cube("exec", "shop.web.0", "nonsense", at=other, code=127).stderr
     )
     audit_lines = [line for line in owner.log.read_text().splitlines() if "exec_started" in line]
