@@ -104,7 +104,7 @@ async def test_restore_brings_back_the_newest_state_and_names_the_missing_image(
     assert read_keys(site.data_dir / "keys.json") == KEYS
     [blob] = (site.data_dir / "blobs").iterdir()
     assert (blob.name, blob.read_text(), blob.stat().st_uid) == (kept.name, "kept", os.getuid())
-    assert "lacks 1 image of lost" in done.err
+    assert "is missing 1 image of lost" in done.err
     assert not (site.blobs.parent / "saving").exists()
 
 
