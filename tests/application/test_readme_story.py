@@ -140,7 +140,9 @@ def load_public_images(reader: Reader) -> None:
 
 
 def stored_notes(reader: Reader) -> set[str]:
-    return set(wait_for("the site answers", reader.visitor().try_get).body.split())
+    answer = wait_for("the site answers", reader.visitor().try_get)
+    assert answer is not None
+    return set(answer.body.split())
 
 
 def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline) -> None:
