@@ -1,4 +1,4 @@
-"""Tests that the dashboard shows the command that forwards a port."""
+"""Tests for the dashboard's list of services, and the command that forwards a port."""
 
 from __future__ import annotations
 
@@ -23,3 +23,12 @@ async def test_services_and_tasks_show_how_to_reach_them(tmp_path: Path) -> None
             await expect(page.locator("main")).to_contain_text(
                 f"cube port-forward {name} 15432:5432"
             )
+
+
+async def test_healthy_service_without_an_address_is_not_shown_as_down(tmp_path: Path) -> None:
+    world = sample.Sample({"office": 1})
+    world.run("shop", worker={"driver": "process", "command": ["true"], "image": None, "ports": {}})
+    world.settle(60)
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/services")
+        await expect(page.locator("tr", has_text="worker.shop")).to_contain_text("1 task")
