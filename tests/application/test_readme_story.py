@@ -110,11 +110,7 @@ def test_application_moves_to_three_hosts_and_loses_no_write_when_each_loses_pow
             print(timeline)
             if re.search(rf"(?m)^notes\.db\.0 +{host.name} +running", tasks):
                 failovers.append(timeline)
-            # The host may bring an old database back, which must not accept these writes.
-            with Writer(reader.visitor(), ledger).writing():
-                host.power_on()
-                reader.bed.network.set_plugged(number, True)
-                reader.follow(STEPS[PLAN])
+            restore_power(reader, number, ledger)
         assert ledger <= stored_notes(reader)
     assert failovers
     if RECORDING:
@@ -183,6 +179,17 @@ def cut_power(reader: Reader, number: int, ledger: set[str], timeline: Timeline)
     summary = f"all {len(ledger)} confirmed writes are in the database"
     timeline.add_event(time.monotonic() - cut_at, summary)
     timeline.add_command(TASKS, reader.follow(STEPS[TASKS]))
+
+
+def restore_power(reader: Reader, number: int, ledger: set[str]) -> None:
+    """Turn a host on, and wait until the application would survive the loss of any host again."""
+    host = reader.bed.hosts[number - 1]
+    # The host may bring an old database back, which must not accept these writes.
+    with Writer(reader.visitor(), ledger).writing():
+        host.power_on()
+        reader.bed.network.set_plugged(number, True)
+        # The forecast leaves out hosts that are not ready.
+        wait_for(f"{host.name} is back", lambda: host.name in reader.follow(STEPS[PLAN]), WAIT_S)
 
 
 def last_visitor_sent_to(reader: Reader, address: str) -> Visitor:
