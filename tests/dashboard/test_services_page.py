@@ -9,6 +9,8 @@ from playwright.async_api import expect
 
 from tests.dashboard import sample
 from tests.dashboard.test_dashboard import open_dashboard
+from tests.fakes.mesh_cluster import ON
+from tests.fakes.network import switched
 
 pytestmark = [pytest.mark.root]
 
@@ -27,7 +29,8 @@ async def test_services_and_tasks_show_how_to_reach_them(tmp_path: Path) -> None
 
 async def test_healthy_service_without_an_address_is_not_shown_as_down(tmp_path: Path) -> None:
     world = sample.Sample({"office": 1})
-    world.run("shop", worker={"driver": "process", "command": ["true"], "image": None, "ports": {}})
+    world.do(switched(ON, on=True))
+    world.run("shop", worker={})
     world.settle(60)
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/services")
