@@ -9,15 +9,18 @@ import asyncio
 import datetime
 import json
 import re
+import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 
 from cube.api.handlers.storage import snapshots, space
 from cube.cli.backup_time import local_time, parse_at, utc_time
+from cube.cli.commands.volumes import progress
 from cube.cli.exits import CommandError
 from cube.client.client import Client
 from cube.client.errors import NoAgent
@@ -41,6 +44,7 @@ from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, read, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, cube
+from tests.support.volume_operations import start
 from tests.support.waiting import until
 
 Json = Any
@@ -188,6 +192,24 @@ async def test_move_exits_with_1_when_it_is_cancelled(shop: Shop) -> None:
     assert (code, "cannot move volume data to n1\n  why: it was cancelled" in err) == (1, True)
     history = (await shop.run("volume history data")).out
     assert "cancelled" in history and "failed" not in history + err
+
+
+async def test_backup_waits_for_a_running_backup_and_then_makes_its_own(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Cube starts a backup as soon as it has a repository, which is when users start theirs."""
+    polls = Mock(wraps=time.sleep)
+    monkeypatch.setattr(progress, "time", Mock(sleep=polls, monotonic=time.monotonic))
+    start(shop.world, "backup", "n2", "n2", ("data", "wal"))
+    command = asyncio.create_task(shop.run("volume backup wal@n2"))
+    await until(lambda: polls.called or command.done())
+    for _ in range(2):
+        await until(lambda: bool(shop.world.state.storage.active()) or command.done())
+        assert not command.done(), command.result()
+        id_ = shop.world.state.storage.active()[0].request.id
+        record = BackupRecord(snapshot=NEW, at_ms=shop.world.now_ms)
+        shop.world.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=record))
+    assert (await command).code == 0
 
 
 async def test_volume_name_without_its_project_suggests_the_full_name(shop: Shop) -> None:

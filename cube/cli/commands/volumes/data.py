@@ -112,13 +112,32 @@ def volume_backup(settings: Settings, name: str) -> None:
     The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
     has a standby, its node makes the backup. With `standby: postgres`, nothing is frozen.
     """
-    with explaining(f"cannot back up volume {name}"), starting("backup", name):
-        operation = settings.client.back_up_volume(name)
+    with explaining(f"cannot back up volume {name}"):
+        operation = _start_backup(settings, name)
     note(f"backing up {volumes_named(operation.volumes)} on {operation.target}")
     wait_for(settings, operation)
     backed_up = f"backed up {volumes_named(operation.volumes)}"
     settings.report.done(backed_up)
     note(f"{backed_up}. next: cube volume history {name}")
+
+
+def _start_backup(settings: Settings, name: str) -> OperationView:
+    """Start a backup, after waiting once for a running one, which may lack the latest writes."""
+    try:
+        with starting("backup", name):
+            return settings.client.back_up_volume(name)
+    except ApiProblem as problem:
+        if problem.code != "refused":
+            raise
+    volume, _, node = name.partition("@")
+    for other in settings.client.volume_operations():
+        is_of_volume = volume in other.volumes and node in ("", other.source)
+        if is_of_volume and other.kind == "backup" and other.is_active:
+            note(f"waiting for a running backup of {volumes_named(other.volumes)} to finish")
+            wait_for(settings, other)
+    # If the request was refused for another reason, this raises that error again.
+    with starting("backup", name):
+        return settings.client.back_up_volume(name)
 
 
 @command("restore", waits=True)
