@@ -117,7 +117,8 @@ def test_clients_reach_hosts_despite_partitions_and_packet_loss(hosts: Hosts) ->
 def test_closing_hosts_removes_their_network_namespaces(hosts: Hosts) -> None:
     before = set(os.listdir("/run/netns"))
     created = Hosts(2)
-    named = set(os.listdir("/run/netns")) - before
+    # Tests in other processes create namespaces at the same time.
+    named = {name for name in set(os.listdir("/run/netns")) - before if f"-{os.getpid()}-" in name}
     created.close()
     assert len(named) == 4
     assert not named & set(os.listdir("/run/netns"))
