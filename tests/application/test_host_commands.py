@@ -214,7 +214,7 @@ def test_add_finishes_after_interruptions_then_changes_nothing_and_later_extends
         with unchanged(bed.hosts):
             laptop.cube("host", "add", H2, H1)  # there is nothing to ask about
             output = laptop.cube("host", "add", "--context", "other", H3, H1, "--yes", code=5)
-        assert f"{H1} is a node of another cluster" in output
+        assert f"{H1} belongs to another cluster" in output
 
         with unchanged([first, second]):
             laptop.cube("host", "add", H3, "--yes")
@@ -256,7 +256,7 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
         assert {host.path(PROGRAM).read_bytes() for host in bed.hosts} == {old.read_bytes()}
 
         lend(unpacked, bed.hosts)
-        assert "no job is interrupted" in laptop.cube("host", "upgrade", "--yes")
+        assert "no jobs will be interrupted" in laptop.cube("host", "upgrade", "--yes")
     assert (report["failed"], report["missing"]) == (0, 0)
     assert report["acknowledged"] > 0
     # The new release configures each proxy differently, and a reload closes idle connections.

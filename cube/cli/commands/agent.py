@@ -40,7 +40,9 @@ class AgentCommand(GroupWithExamples):
 @click.option("--insecure", is_flag=True, help="Disable encryption and tokens (loopback only).")
 @click.option("--config", metavar="FILE", help="Configuration file (see cluster.example.toml).")
 @click.option("--data-dir", metavar="DIR", help="Directory for this node's state.")
-@click.option("--join", multiple=True, metavar="HOST[:PORT]", help="A node of the cluster to join.")
+@click.option(
+    "--join", multiple=True, metavar="HOST[:PORT]", help="Address of any node in the cluster."
+)
 @click.option(
     "--token",
     metavar="TOKEN",

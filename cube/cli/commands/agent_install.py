@@ -44,7 +44,9 @@ def node_options(command: F) -> F:
 
 
 @click.command("install", cls=WithExamples)
-@click.option("--join", multiple=True, metavar="HOST[:PORT]", help="A node of the cluster to join.")
+@click.option(
+    "--join", multiple=True, metavar="HOST[:PORT]", help="Address of any node in the cluster."
+)
 @click.option(
     "--join-token",
     "--token",

@@ -9,7 +9,7 @@ from cube.cli.output import listing, note, print_json_result, table
 
 _ACTIONS = {
     "grant": ("Let an application's jobs use sites, ports, secrets and more.", "may use"),
-    "revoke": ("Revoke a grant. Running tasks are not stopped.", "is no longer granted"),
+    "revoke": ("Revoke a grant. Running tasks are not stopped.", "may no longer use"),
     "assign": ("Make an application the owner of jobs, secrets and more.", "owns"),
     "release": (
         "Release resources that an application owns. Nothing is deleted.",

@@ -144,7 +144,7 @@ class Bundle:
 
     def _add(self, name: str, text: str) -> None:
         if len(text) > FILE_CHARS_MAX:
-            self.missing.append(f"the end of {name}, which is too long")
+            self.missing.append(f"the end of {name} (truncated because of its size)")
             text = text[:FILE_CHARS_MAX]
         self.files[name] = self._redactor.text(text)
 

@@ -126,8 +126,8 @@ class DevCluster:
 @click.option("--keep", is_flag=True, help="Keep the cluster's data on exit.")
 @allow_read_option
 def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
-    """Start a temporary cluster on this machine, with real agents and real failures. Ctrl-C stops
-    everything it started."""
+    """Start a temporary cluster of real agents on this machine, for testing jobs and failures.
+    Ctrl-C stops everything it started."""
     require_node_support("dev")
     first = _first_job(job)
     clean_up_abandoned_clusters()
@@ -384,7 +384,7 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
     if cluster.is_default_target:
         learn(Contexts(os.environ), LOCAL_CONTEXT, client)
     here = "" if cluster.is_default_target else f"--addr {cluster.agents[0].url} "
-    out("\nTry, in another terminal:")
+    out("\nTry these in another terminal:")
     out(f"  {_program_name()} {here}ps")
     out(f"  {_program_name()} {here}" + _suggested_command(tasks))
     if victim is not None and survivor is not None and victim.process is not None:

@@ -63,7 +63,7 @@ def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None
     if chosen:
         lines = [line for one in chosen for line in _describe_foreign(one)]
         lines.append("Cube will point each name at the nodes that serve sites instead")
-        lines.append("Cube deletes a name's records when its site is removed")
+        lines.append("Cube will delete a name's records when its site is removed")
         action = f"take over the records of {plural(len(chosen), 'name')}{settings.at_cluster}"
         announce_and_confirm(action, lines, yes=yes)
     print_json_result(settings, client.take_over_records(chosen))
@@ -73,10 +73,10 @@ def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None
 def _describe_foreign(one: DnsNameView) -> list[str]:
     records = ", ".join(map(str, one.foreign))
     if not one.wildcard:
-        return [f"{one.name} has {records}, which Cube will delete"]
+        return [f"Cube will delete the existing records for {one.name}: {records}"]
     hidden = hidden_from(one.wildcard, one.name)
     return [
-        f"{one.name} gets {records} from the wildcard record {one.wildcard}",
+        f"{one.name} inherits {records} from the wildcard record {one.wildcard}",
         f"that record stays, but will no longer cover {hidden} or any name below it",
     ]
 

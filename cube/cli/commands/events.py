@@ -52,7 +52,7 @@ def events(
             out(json.dumps({"id": event.id, "event": event.name, "data": event.data}))
             continue
         if event.name == "reset":
-            note("some events are missing" + ("; the following are new" if follow else ""))
+            note("some events are missing" + ("; continuing with new events" if follow else ""))
             continue
         data = event.data
         subject = str(

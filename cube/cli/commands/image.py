@@ -22,7 +22,7 @@ SHOWN_MAX = 3  # maximum number of tags or jobs shown in one row
 
 @group("image")
 def image() -> None:
-    """Manage the images stored in the cluster itself."""
+    """Manage the images stored in the cluster."""
 
 
 @command("ls")

@@ -41,7 +41,7 @@ def _set_command(kind: str) -> click.Command:
         "--check-version",
         type=int,
         metavar="N",
-        help="Fail unless this is the current version (0: does not exist yet).",
+        help="Fail unless this is the current version (use 0 if it must not exist yet).",
     )
     def set_(
         settings: Settings,
@@ -78,7 +78,7 @@ def _set_command(kind: str) -> click.Command:
             more = changed.job_count - len(changed.jobs)
             others = f" and {more} more" if more else ""
             note(f"redeploying the jobs that use it: {', '.join(changed.jobs)}{others}")
-            note(f"cube deployment watch {changed.jobs[0]} shows the progress")
+            note(f"to follow the progress: cube deployment watch {changed.jobs[0]}")
         elif changed.version == 1:
             declared = f"{kind}s: {{{name}: {{external: true}}}}"
             note(f"in a compose file: {declared}, and {kind}s: [{name}] in the service")

@@ -22,7 +22,7 @@ _URL = re.compile(r"(?:[a-z][a-z0-9+.-]*://)?(?:[^@/]*@)?([^:/]+)(?::([0-9]{1,5}
 
 @group("service")
 def service() -> None:
-    """Show services: names, addresses and published ports of groups."""
+    """Show the names, addresses and published ports of services."""
 
 
 @command("ls")

@@ -30,7 +30,7 @@ RUNS_SHOWN = 5  # number of cron runs shown; `cube job runs` lists them all
 @command("status")
 @click.argument("job", required=False, metavar="[JOB]")
 def status(settings: Settings, job: str | None) -> None:
-    """Show the cluster, or one job with its groups and tasks."""
+    """Show the status of the cluster, or of a job and its groups and tasks."""
     client = settings.client
     if settings.output == "json":
         body = client.read_raw(f"/v1/jobs/{job}" if job else "/v1/status")

@@ -14,7 +14,7 @@ from cube.model.views.stored import StoredView
 
 NAMED_MAX = 20  # maximum number of secrets named in one line
 CERTIFICATES_REPLACED = (
-    "site certificates that Cube obtained are replaced, and the old ones revoked"
+    "site certificates that Cube obtained will be replaced, and the old ones revoked"
 )
 
 
@@ -78,8 +78,8 @@ def next_steps(secrets: Sequence[StoredView]) -> list[str]:
     return [
         *lines,
         "each node keeps its node.key, and a copy of that file still gives full access:",
-        "  if a node's files were copied, run cube node rm --compromised NODE and join it again",
-        "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists all",
+        "  if a node's files were copied, run cube node rm --compromised NODE, then rejoin it",
+        "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists them",
         "jobs, secrets and settings that an attacker changed are not reverted; review them:",
         "  cube events --topic audit -n 1000",
         "  cube job ls, cube job versions JOB, cube cluster settings   (a node can bypass "

@@ -17,7 +17,7 @@ ROLES = ("metrics", "viewer", "deployer", "operator")
 
 @group("token")
 def token() -> None:
-    """Manage API tokens. A token gives its holder the rights of its role."""
+    """Manage API tokens. A token's role determines its permissions."""
 
 
 @command("create")
@@ -90,7 +90,7 @@ def token_ls(settings: Settings) -> None:
 @click.argument("id_", metavar="ID")
 @yes_option
 def token_rm(settings: Settings, id_: str, yes: bool) -> None:
-    """Remove a token. It becomes invalid at once, and its sessions and one-off commands end.
+    """Remove a token. It becomes invalid immediately, and its sessions and one-off commands end.
 
     The command lists what the token changed and could read. This also works for a token that has
     expired.
@@ -115,8 +115,14 @@ def _aftermath(removed: TokenRemoved) -> Iterator[str]:
             "these nodes still accept the token and run its commands until they reconnect: {}",
             removed.absent_nodes,
         ),
-        ("it created tokens that stay valid; see cube token rm: {}", removed.tokens),
-        ("it created join tokens; see cube cluster join-token rm: {}", removed.join_tokens),
+        (
+            "it created tokens that are still valid (remove them with cube token rm): {}",
+            removed.tokens,
+        ),
+        (
+            "it created join tokens (remove them with cube cluster join-token rm): {}",
+            removed.join_tokens,
+        ),
     )
     leaked = _lines(
         ("  review the versions that it deployed (cube job versions JOB): {}", versions),

@@ -112,7 +112,7 @@ def _show(
             note("could not open a browser; open this URL:")
     out(url)
     if code.code:
-        note(f"the link signs in one browser and expires in {code.expires_in / 60:.0f} minutes")
+        note(f"the link works only once and expires in {code.expires_in / 60:.0f} minutes")
     if address and is_loopback(address.host) and (host := _ssh_server_address()):
         local_address = join_address(address.host, address.port)
         note(

@@ -272,5 +272,5 @@ def test_rebalancing_moves_a_task_to_a_new_node_without_downtime(nodes: TestClus
     assert (
         len({task_identity(task) for task in before} & {task_identity(task) for task in after}) == 5
     )
-    assert "no tasks are worth moving" in nodes.cube("rebalance", "--plan").stderr
+    assert "no tasks need to be moved" in nodes.cube("rebalance", "--plan").stderr
     remove(nodes, "even")

@@ -93,7 +93,7 @@ async def test_purge_asks_and_then_removes_all_but_external_volumes_and_paths(ap
         "image shop/web:1",
         "image shop/web:2",
     ):
-        assert err.index("deleted permanently") < err.index(name) < err.index("these are kept")
+        assert err.index("permanently deleted") < err.index(name) < err.index("will be kept")
     assert (await cube(api, "rm shop --purge --yes --detach"))[0] == 2
 
     code, out, err = await cube(api, "rm shop --purge --yes -o json")

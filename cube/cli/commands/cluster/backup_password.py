@@ -64,7 +64,7 @@ def _show(password: str) -> None:
     note(f"generated the repository's password (secret {PASSWORD_SECRET}); it is shown only once:")
     note(f"\n    {password}\n")
     note("store it outside this cluster: if all hosts are lost, you need it to read the backups")
-    note("then: cube cluster settings volume_password_saved=on")
+    note("then run: cube cluster settings volume_password_saved=on")
 
 
 def _has_password(client: Client) -> bool:

@@ -30,7 +30,7 @@ SECRET_BYTES = 32  # size of a new [cluster] secret_file, before hex encoding
 
 @group("cluster")
 def cluster() -> None:
-    """Manage the cluster as a whole."""
+    """Manage the cluster."""
 
 
 @command("rotate-keys")

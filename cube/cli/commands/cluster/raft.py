@@ -21,7 +21,7 @@ def raft() -> None:
 
 @command("members")
 def raft_members(settings: Settings) -> None:
-    """List the leader, voters and learners, and how far each is behind."""
+    """List the leader, voters and learners, and their replication lag."""
     client = settings.client
     if settings.output == "json":
         raw(client.read_raw("/v1/raft"))

@@ -72,7 +72,7 @@ def save(settings: Settings, file: str, yes: bool) -> None:
     except BadPacket as error:
         raise CommandError(
             FAILED,
-            f"the received state is incomplete: {error}",
+            f"the downloaded snapshot is incomplete: {error}",
             hint=f"cube raft snapshot save {file}",
         ) from None
     finally:

@@ -85,7 +85,7 @@ def explained(what: str, again: str) -> Iterator[None]:
             why, check = "wrong password for the repository", "check the password"
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
             check = "install what is missing, and check that Docker is running"
-        raise CommandError(FAILED, what, clean(why), f"{check}, then: {again}") from None
+        raise CommandError(FAILED, what, clean(why), f"{check}, then run: {again}") from None
     except BadPacket as error:
         raise CommandError(
             FAILED,

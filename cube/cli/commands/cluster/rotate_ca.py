@@ -93,18 +93,18 @@ def rotate(
     else:
         by = f" by {clean(status.actor)}" if status.actor else ""
         why = f" ({clean(status.reason)})" if status.reason else ""
-        note(f"the cluster's CA is already being replaced, started at {status.begun_at}{by}{why}")
+        note(f"the cluster's CA is already being replaced; started at {status.begun_at}{by}{why}")
         if status.repeats:
             note(
                 "an attacker may have the new keys too, so another rotation will follow automatically"
             )
         else:
             note(
-                "a node removed since then may have the new keys: run the command again afterwards"
+                "a node removed since then may have the new keys: run this command again afterwards"
             )
     resume = ROTATE_COMMAND if keep is None else THEFT_COMMAND
     if detach:
-        note(f"next: {ROTATE_COMMAND} shows the progress")
+        note(f"next: {ROTATE_COMMAND}    to follow the progress")
         return
     try:
         RotationWatch(settings, status).until_done(resume)

@@ -44,7 +44,7 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
             f"removed the tokens that Cube wrote to {OPERATOR_TOKEN_FILE} files; others stay valid"
         )
         note(
-            "check cube token ls: the node could have created tokens, or derived those "
+            "check cube token ls: the node may have created new tokens or derived the ones "
             "issued by Cube 0.2.0"
         )
     else:

@@ -109,7 +109,7 @@ def _current_cluster(settings: Settings) -> tuple[str | None, str, list[NodeView
     except NoAgent as error:
         raise CommandError(
             NO_CLUSTER,
-            f"the cluster to extend ({target.origin or 'on this machine'}) is not responding",
+            f"the existing cluster ({target.origin or 'on this machine'}) is not responding",
             "\n".join(f"{address}: {cause}" for address, cause in error.causes),
             "the same command with --context NEW_NAME    to create another cluster",
         ) from None

@@ -51,7 +51,7 @@ def unready(now: Health, node_ids: Collection[str]) -> Iterator[str]:
         elif (docker := node.drivers.get("docker")) is not None and not docker.healthy:
             yield f"{node.name} cannot use Docker: {docker.reason}"
         elif node.mesh is not None and node.mesh.kind == MeshKind.NONE:
-            yield f"{node.name} is not on the network between tasks: {node.mesh.reason}"
+            yield f"{node.name} is not connected to the network between tasks: {node.mesh.reason}"
 
 
 def regressions(now: Health, before: Health) -> Iterator[str]:

@@ -64,7 +64,7 @@ def host_add(
 def host_upgrade(
     settings: Settings, names: tuple[str, ...], program: Path | None, yes: bool
 ) -> None:
-    """Install this release of Cube on all nodes, or on those named, one at a time.
+    """Install this release of Cube on the specified nodes (default: all), one at a time.
 
     Tasks keep running. The command waits until the cluster is healthy after each node, and stops at
     the first failure. If the new agent does not start, the node is rolled back to the previous
@@ -79,7 +79,7 @@ def host_upgrade(
 @click.argument("names", nargs=-1, metavar="[NODE|USER@HOST]...")
 @yes_option
 def host_reboot(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
-    """Drain, reboot and undrain all hosts, or those named, one at a time.
+    """Drain, reboot and undrain the specified hosts (default: all), one at a time.
 
     The command first shows which tasks will be interrupted. It waits until the cluster is healthy
     after each host, and stops at the first failure.

@@ -46,8 +46,8 @@ def problems(hosts: Sequence[Host], cluster_id: str) -> Iterator[CommandError]:
         elif host.member.cluster_id != cluster_id:
             yield CommandError(
                 CONFLICT,
-                f"{host} is a node of another cluster",
-                f"it has the data of cluster {host.member.cluster_name} ({host.member.cluster_id})",
+                f"{host} belongs to another cluster",
+                f"it holds data from cluster {host.member.cluster_name} ({host.member.cluster_id})",
                 f"cube login {host.destination.url}    to work with that cluster\n"
                 f"{_WIPE}    on the host, if that cluster is no longer needed",
             )
@@ -69,7 +69,7 @@ def former_nodes(hosts: Sequence[Host], nodes: Sequence[NodeView]) -> Iterator[C
         if nodes and host.member and not host.runs_agent and host.member.node_id not in node_ids:
             yield CommandError(
                 CONFLICT,
-                f"{host} has the data of a node that is not in this cluster",
+                f"{host} holds data from a node that is not in this cluster",
                 "a node that was removed cannot rejoin, but its host can join as a new node",
                 f"{_WIPE}    on the host, then run this command again",
             )
@@ -94,7 +94,7 @@ def _problems_of_new_host(host: Host, *, is_founder: bool) -> Iterator[CommandEr
         yield CommandError(
             CONFLICT,
             f"{host} is configured to join the cluster at {peers[0]}",
-            hint="list a host of that cluster first, or remove `join` from /etc/cube/cube.toml",
+            hint="list one of that cluster's hosts first, or remove `join` from /etc/cube/cube.toml",
         )
 
 

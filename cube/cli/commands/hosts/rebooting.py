@@ -51,15 +51,15 @@ def reboot(settings: Settings, names: Sequence[str], *, yes: bool) -> None:
         plan = client.plan_node(node.id, "drain", f"{DEADLINE_S}s")
         effects = list(interruptions(plan, jobs, tasks))
         if node.id in voters and len(voters) < SPARE_VOTERS_MIN:
-            effects.append("the cluster has no quorum until the host is back")
+            effects.append("the cluster will have no quorum until the host is back")
         if node.draining:
             effects.append(
                 f"the node is draining, and accepts no tasks until you run cube node undrain {node.name}"
             )
-        lines.append(f"  {node.name} ({host}){':' if effects else ': no job is interrupted'}")
+        lines.append(f"  {node.name} ({host}){':' if effects else ': no jobs will be interrupted'}")
         lines += [f"    {effect}" for effect in effects]
     if len(steps) > 1:
-        lines.append("a task that moves to a host that reboots later is interrupted again")
+        lines.append("tasks may be interrupted again when the host they moved to reboots")
     if any(node.in_dns for node, _ in steps):
         lines.append(
             "each host is first removed from the sites' DNS records, if another host can take its place"
@@ -92,7 +92,7 @@ def interruptions(
         if task.node_name != plan.node or task.job == INGRESS_JOB:
             continue
         if task.standby:
-            fate = "stopped, which leaves its database unprotected for a while"
+            fate = "stopped, leaving its database temporarily unprotected"
         elif job is None or _ends_by_itself(task, job):
             fate = f"stopped unless finished within {format_duration(DEADLINE_S * 1000)}"
         elif moves.get(task.name):

@@ -42,7 +42,7 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
         host = survey(destination)
         node = by_id.get(host.member.node_id) if host.member else None
         if node is None:
-            what = f"{destination} is not a node of this cluster"
+            what = f"{destination} is not a node in this cluster"
             raise CommandError(NOT_FOUND, what, hint="cube node ls\ncube context ls")
         if (other := hosts.setdefault(node.id, host)).boot != host.boot:
             what = f"{other} and {host} both claim to be {node.name}"
@@ -124,18 +124,16 @@ def one_by_one(
             health.wait(settings.client, faults, settings.timeout_s)
         except BaseException:
             rest = [one.node.name for one in steps[number + 1 :]]
-            untouched = f"; not touched: {listed(rest, NAMED_MAX)}" if rest else ""
+            untouched = f"; remaining: {listed(rest, NAMED_MAX)}" if rest else ""
             note(f"stopped at {step.node.name}{untouched}")
             note(f"to continue: {again} {' '.join([step.node.name, *rest])}")
             raise
         note(f"{step.node.name}: done ({number + 1} of {len(steps)})")
-    for line in known_problems(settings, "there is still a problem"):
+    for line in known_problems(settings, "unresolved problem"):
         note(clean(line))
 
 
-def known_problems(
-    settings: Settings, introduction: str = "there is already a problem"
-) -> list[str]:
+def known_problems(settings: Settings, introduction: str = "existing problem") -> list[str]:
     """Return a warning for each of the cluster's problems, which do not hold up the next host."""
     found = health.problems(health.read(settings.client))
     return [f"warning: {introduction}: {one}" for one in found]

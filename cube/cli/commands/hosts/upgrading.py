@@ -94,7 +94,7 @@ def _check_installation(step: Step) -> None:
 
 def interruptions(jobs: Sequence[JobView]) -> Iterator[str]:
     """Yield the lines that say what the restart of an agent does to the jobs."""
-    yield "no job is interrupted: tasks keep running while their agent restarts"
+    yield "no jobs will be interrupted: tasks keep running while their agent restarts"
     leased = [
         f"{job.name}/{group}"
         for job in jobs
@@ -103,7 +103,7 @@ def interruptions(jobs: Sequence[JobView]) -> Iterator[str]:
     ]
     if leased:
         yield (
-            "  if a restart takes longer than their lost_after, these groups are stopped: "
+            "  these groups will be stopped if a restart takes longer than their lost_after: "
             f"{listed(leased, NAMED_MAX)}"
         )
 

@@ -135,7 +135,7 @@ def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]
         if is_undone and secret.origin != FROM_FILES:
             found.append(
                 f"secret {secret.name} was changed manually since v{target.version}, and the tasks would "
-                "get its old value back"
+                "revert to its old value"
             )
     return found
 

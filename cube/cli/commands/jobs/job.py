@@ -48,7 +48,7 @@ STOP_WAIT_S = 60.0
 @click.argument("targets", nargs=-1, required=True, metavar="JOB/GROUP=N...")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def scale(settings: Settings, targets: tuple[str, ...], detach: bool) -> None:
-    """Change how many tasks a group has."""
+    """Set the number of tasks in a group."""
     client = settings.client
     wanted = [_target(client, name, number) for name, number in read_targets(targets)]
     for job_name, group_name, count in wanted:
@@ -143,7 +143,7 @@ def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> 
         )
     if lost := lost_tasks(settings.client, job.name, desired):
         names = listed([f"{task.name} on {task.node_name}" for task in lost], LOST_NAMED_MAX)
-        note(f"{names} may still be running; a lost task is stopped when its node is back")
+        note(f"{names} may still be running; lost tasks are stopped when their node reconnects")
     else:
         note(f"all tasks of {job.name} have stopped")
 

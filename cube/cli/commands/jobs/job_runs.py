@@ -61,9 +61,9 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
 def next_run(job: JobView) -> str:
     """Return a message that says when the next run is due and suggests a command."""
     if job.status in ("stopped", "stopping"):
-        return f"{job.name} is stopped: no run is due. next: cube start {job.name}"
+        return f"{job.name} is stopped, so no runs are scheduled. next: cube start {job.name}"
     if job.next_run_at is None:
-        return f"no run of {job.name} is due. next: cube job trigger {job.name}"
+        return f"{job.name} has no scheduled runs. next: cube job trigger {job.name}"
     at = job.next_run_at[:16].replace("T", " ")
     return (
         f"the next run of {job.name} is due in {until(job.next_run_at)}, at {at} UTC. "

@@ -48,7 +48,7 @@ _ACTIONS = ("drain", "lose")
 @click.argument("words", nargs=-1, metavar="FILE|- | drain NODE | lose [NODE]")
 @job_files
 @click.option(
-    "--deadline", metavar="TIME", default="5m", help="Deadline of the drain, such as 10m."
+    "--deadline", metavar="TIME", default="5m", help="Deadline for the drain, such as 10m."
 )
 @click.pass_context
 def plan(
@@ -333,7 +333,7 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
         ],
     )
     if len(rows) > ROWS_SHOWN:
-        out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}: -o json shows all")
+        out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}; use -o json to see them all")
 
 
 def _print_explanations_and_cutoff(

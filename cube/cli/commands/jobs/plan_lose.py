@@ -121,5 +121,5 @@ def risk_lines(hosts: Sequence[HostForecastView]) -> list[str]:
         for one in job.groups
         if one.outcome == STAYS_DOWN
     ]
-    more = ["cube plan lose shows the rest"] if len(lines) > RISKS_SHOWN_MAX else []
+    more = ["run cube plan lose to see the rest"] if len(lines) > RISKS_SHOWN_MAX else []
     return lines[:RISKS_SHOWN_MAX] + more

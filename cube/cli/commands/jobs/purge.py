@@ -39,7 +39,7 @@ def _find(client: Client, job: str) -> BelongingsView | None:
 
 def kept_lines(items: Sequence[BelongingView]) -> list[str]:
     lines = [f"  {item.label}{f': {item.kept}' if item.kept else ''}" for item in items]
-    return [clean(line) for line in ("these are kept:", *lines)] if lines else []
+    return [clean(line) for line in ("the following will be kept:", *lines)] if lines else []
 
 
 def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None], yes: bool) -> None:
@@ -55,7 +55,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
         if job is not None:
             running = plural(sum(group.running for group in job.groups.values()), "running task")
             lines.insert(0, f"  job {name} and its {running}")
-        consequences = ["these will be deleted permanently:", *lines, *kept_lines(kept)]
+        consequences = ["the following will be permanently deleted:", *lines, *kept_lines(kept)]
         confirm(f"purge {name}{settings.at_cluster}", consequences, yes=yes)
     removed, failed = _remove(client, name, found.version, doomed, kept, lambda: wait(job))
     for line in kept_lines(kept):
@@ -75,7 +75,7 @@ def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None],
         raise CommandError(
             FAILED,
             f"{plural(len(lost), 'task')} of {name} could not be removed yet",
-            "a node that is down removes its tasks when it is back",
+            "tasks on a node that is down are removed when it reconnects",
             "cube node ls",
         )
     note("next: cube job ls")

@@ -20,7 +20,7 @@ def rebalance(settings: Settings, plan: bool) -> None:
     if plan:
         found = client.rebalance_plan()
         if not found.moves:
-            note("no tasks are worth moving")
+            note("no tasks need to be moved")
             return
         rows = [
             [m.task, m.from_node, m.to_node, str(m.crowding or "–"), f"{m.use:.3f}"]

@@ -294,7 +294,7 @@ def follow(
     if not changed.changed:
         note(f"{changed.name} v{changed.version} is unchanged")
     else:
-        how = "" if detach else "; Ctrl-C stops watching, the job keeps running"
+        how = "" if detach else "; Ctrl-C stops watching but leaves the job running"
         note(f"{changed.name} v{changed.version} {verb}{how}")
         if view.cluster_images:
             note(from_cluster(view.cluster_images))

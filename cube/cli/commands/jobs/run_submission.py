@@ -211,7 +211,7 @@ def ask_for_compose_data(
         lines = [*found.sentences, *(f"warning: {one}" for one in found.warnings)]
         confirm("use this data and let Cube manage it from now on", lines, yes=yes, hint=hint)
         for sentence in found.sentences if yes else ():
-            note(clean(f"{sentence}; using it there"))
+            note(clean(f"{sentence}; using it in place"))
     return found.volumes
 
 

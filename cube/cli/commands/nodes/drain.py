@@ -410,11 +410,11 @@ def _watch_drain(
 @command("undrain")
 @click.argument("name", metavar="NODE")
 def node_undrain(settings: Settings, name: str) -> None:
-    """Cancel a drain: the node accepts tasks again."""
+    """Cancel a drain so that the node accepts tasks again."""
     changed = settings.client.end_drain(name)
     print_json_result(settings, changed)
     note(
-        f"{changed.name} accepts tasks again"
+        f"{changed.name} is accepting tasks again"
         if changed.changed
         else f"{changed.name} was not draining"
     )

@@ -25,7 +25,7 @@ ID_CHARS = 12  # length of the id shown for an unnamed image, as in Docker
     help="Only show what would be removed, and what would be kept and why.",
 )
 def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
-    """Remove unused images that Cube pulled and leftovers from old tasks, on one node or all."""
+    """Remove unused images pulled by Cube and leftovers from old tasks, on one or all nodes."""
     client = settings.client
     nodes = [client.node(name)] if name else client.nodes()
     rows: list[list[str]] = []
@@ -95,9 +95,8 @@ def _plan(
         notes.append(f"{plan.node}: {_disk(plan.disk)}")
     if kept_outputs := len(plan.outputs) - len(removable_outputs):
         notes.append(
-            f"{plan.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as "
-            "the task's "
-            "record (cube cluster settings)"
+            f"{plan.node}: output of {plural(kept_outputs, 'finished task')} is kept until the "
+            "task history is pruned (see cube cluster settings)"
         )
     if (failures := plan.failures) is not None and failures.count:
         notes.append(
@@ -121,7 +120,7 @@ def _disk(disk: GcDiskView) -> str:
     least = format_size(disk.wanted_free_bytes)
     if disk.free_bytes < disk.wanted_free_bytes:
         return f"{free}, less than {least}: unused images are being deleted automatically"
-    return f"{free}; below {least}, unused images are deleted automatically"
+    return f"{free}; unused images are deleted automatically when free space falls below {least}"
 
 
 def _image_row(image: GcImageView) -> list[str]:

@@ -19,14 +19,14 @@ from cube.model.views.nodes import NodeView
 
 VOLUMES_NAMED_MAX = 5
 STILL_RUNNING = (
-    "its tasks are replaced at once, even with at_most_one; turn the host off if you can"
+    "its tasks will be replaced immediately, even with at_most_one; turn the host off if you can"
 )
 
 
 @group("node", invoke_without_command=True)
 @click.pass_context
 def node(ctx: click.Context) -> None:
-    """Manage the nodes of the cluster."""
+    """Manage the cluster's nodes."""
     # `cube node` without a subcommand lists the nodes, as in the book "Build an Orchestrator in
     # Go".
     if ctx.invoked_subcommand is None:
@@ -157,7 +157,7 @@ def node_uncordon(settings: Settings, name: str) -> None:
     """Let a node accept new tasks again."""
     changed = settings.client.set_eligible(name, True)
     print_json_result(settings, changed)
-    note(f"{changed.name} accepts tasks again")
+    note(f"{changed.name} is accepting tasks again")
 
 
 @command("label")
@@ -221,9 +221,12 @@ def node_rm(
     losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
     last_copies, spare_copies = _standby_warnings(client, view)
     losses += last_copies
-    consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
+    consequences = [
+        *losses,
+        *(["the cluster's CA and keys will be replaced"] if compromised else []),
+    ]
     if compromised and not keep_tokens:
-        consequences.append("all API tokens are removed, and you get a new one")
+        consequences.append("all API tokens will be removed, and you will get a new one")
     if compromised:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
     # The API refuses to remove a ready node, so do not ask then. It may remove a suspect one, which
@@ -262,7 +265,7 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     owners = [f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}" for volume in volumes]
     if not owners:
         return []
-    effect = "tasks that use them wait until you run cube volume recover"
+    effect = "tasks that use them will wait until you run cube volume recover"
     count = plural(len(owners), "volume")
     loss = f"this abandons {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
     return [loss, effect, *restore_hints(volumes)]
@@ -282,7 +285,7 @@ def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[s
 
     return (
         lines(last, "the volume's own node is not ready, so this may be the only copy"),
-        lines(spare, "Cube creates a new copy if another host is available"),
+        lines(spare, "Cube will create a new copy if another host is available"),
     )
 
 

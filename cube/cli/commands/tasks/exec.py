@@ -38,7 +38,7 @@ def session_options(function: Callable[..., int]) -> Callable[..., int]:
             "--tty/--no-tty",
             "is_terminal",
             default=None,
-            help="Allocate a terminal or not (default: only if standard input and output "
+            help="Whether to allocate a terminal (default: only if standard input and output "
             "are terminals).",
         ),
         click.option(
@@ -47,7 +47,7 @@ def session_options(function: Callable[..., int]) -> Callable[..., int]:
             is_flag=True,
             hidden=True,
             expose_value=False,
-            help="Accepted for compatibility; input is always passed on.",
+            help="Accepted for compatibility; input is always forwarded.",
         ),
         click.option("-n", "--no-stdin", is_flag=True, help="Do not forward standard input."),
     )

@@ -48,7 +48,7 @@ def task_run(
     interrupted, the exit code is never 0.
     """
     if detach and is_terminal:
-        raise CommandError(USAGE, "a detached command has no terminal", hint="omit --tty")
+        raise CommandError(USAGE, "--tty cannot be used with --detach", hint="omit --tty")
     order = order_for(argv, is_terminal, no_stdin, attach=True)
     client = settings.client
     job, group = _group_of(client, name)

@@ -79,10 +79,10 @@ def _print_failures(client: Client, job: str, node: str) -> None:
         out()
         table(["FAILED", "NODE", "VERSION", "ATTEMPT", "AGO", "MESSAGE"], rows, below="MESSAGE")
         count = plural(found.total, "failed attempt")
-        note(f"{count} of {job} recorded. next: cube logs {job} --failed")
+        note(f"{count} recorded for {job}. next: cube logs {job} --failed")
     for name, why in found.missing.items():
         if node in ("", name):
-            note(clean(f"note: {name}: {why}; any failed attempts on it are missing"))
+            note(clean(f"note: {name}: {why}; failed attempts on that node are not shown"))
 
 
 def _tally(job: JobView) -> str:

@@ -138,7 +138,7 @@ def volume_ls(settings: Settings) -> None:
     _print_advice(settings, volumes, [item for _, item in others])
     if any(copy.lossless for copy in set_aside):
         note(
-            "the old copy of a database that lost no commit is reused if its node becomes the standby"
+            "if no commits were lost, a database's old copy is reused when its node becomes the standby"
         )
     if any(copy.expires_at is None and not copy.lossless for copy in set_aside):
         note("data that was set aside is kept until you run: cube volume rm NAME --node NODE")

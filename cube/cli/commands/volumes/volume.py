@@ -179,7 +179,8 @@ def volume_recover(
         _check_data_is_on(client, node_name, tuple(item.engine_name or item.name for item in lost))
     else:
         losses = [
-            f"the data of {item.name}, which was on {item.node_name}, is abandoned" for item in lost
+            f"the data in {item.name}, which was on {item.node_name}, will be abandoned"
+            for item in lost
         ]
         losses += restore_hints(lost)
         for hint in restore_hints(lost) if yes else ():
@@ -192,7 +193,7 @@ def volume_recover(
         note(
             f"volume {item.name} is on {node_name}"
             if node_name
-            else f"volume {item.name} starts empty"
+            else f"volume {item.name} will start empty"
         )
     job = lost[0].job
     note(

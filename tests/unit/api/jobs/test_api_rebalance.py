@@ -47,7 +47,7 @@ async def test_rebalance_plan_of_an_empty_cluster_has_no_moves() -> None:
 
 async def test_rebalance_command_starts_a_rebalance_unless_plan_flag_is_given() -> None:
     async with served() as api:
-        assert await cube(api, "rebalance --plan") == (0, "", "no tasks are worth moving\n")
+        assert await cube(api, "rebalance --plan") == (0, "", "no tasks need to be moved\n")
         assert api.world.state.rebalance_since_ms == 0
         code, _, err = await cube(api, "rebalance")
         assert (code, err.splitlines()[0]) == (0, "rebalancing")

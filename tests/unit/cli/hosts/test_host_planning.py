@@ -69,8 +69,8 @@ def test_unsupported_system_is_refused_with_the_reason(line: str, lacks: str, wh
         ([host(1), host(2), host(3, "machine aarch64")], "", []),
         ([host(1, cluster="a"), host(2)], "a", []),
         ([host(1), host(2, "boot boot1")], "", ["root@h1 and root@h2 are the same host"]),
-        ([host(1), host(2, cluster="b")], "", ["root@h2 is a node of another cluster"]),
-        ([host(1, cluster="b")], "a", ["root@h1 is a node of another cluster"]),
+        ([host(1), host(2, cluster="b")], "", ["root@h2 belongs to another cluster"]),
+        ([host(1, cluster="b")], "a", ["root@h1 belongs to another cluster"]),
         (
             [host(1, cluster="a"), host(1, "boot other", cluster="a")],
             "a",

@@ -73,7 +73,7 @@ async def test_upgrade_names_the_groups_that_a_slow_restart_would_stop() -> None
     world.running(job_spec("shop", web={}, ledger={"at_most_one": True}), "n1")
     async with served(world) as api:
         lines = list(upgrading.interruptions(await ask(api, Client.jobs)))
-    assert lines[1].endswith("these groups are stopped: shop/ledger")
+    assert lines[1].endswith("longer than their lost_after: shop/ledger")
 
 
 async def test_only_what_has_got_worse_holds_up_the_next_host() -> None:
@@ -163,7 +163,7 @@ async def test_reboot_names_existing_problems_before_it_asks() -> None:
     world.submit(job_spec("big", web={"resources": {"memory": "1TiB"}}))
     async with served(world) as api:
         done = await cube(api, "host reboot n1")
-    assert "there is already a problem: big/web has 0 of 1 healthy tasks" in done.err
+    assert "existing problem: big/web has 0 of 1 healthy tasks" in done.err
 
 
 async def test_removing_a_node_forgets_its_ssh_address(tmp_path: Path) -> None:
@@ -188,6 +188,6 @@ async def test_host_of_a_removed_or_lost_node_is_recognised() -> None:
     )
     empty = Host(destination=Destination("", "b"), dialled="203.0.113.2")
     assert [error.what for error in planning.former_nodes([gone, empty], nodes)] == [
-        "a has the data of a node that is not in this cluster",
+        "a holds data from a node that is not in this cluster",
         "b has the address of node n2, but not its data",
     ]

@@ -99,8 +99,8 @@ def test_submitting_a_cron_job_prints_its_next_run_time_without_waiting(
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"status": "stopped", "next_run_at": None}, "is stopped: no run is due. next: cube start"),
-        ({"next_run_at": None}, "no run of nightly is due"),
+        ({"status": "stopped", "next_run_at": None}, "so no runs are scheduled. next: cube start"),
+        ({"next_run_at": None}, "nightly has no scheduled runs"),
         ({"next_run_at": "2026-03-29T00:29:59.000Z"}, "is due in 0s"),
     ],
 )

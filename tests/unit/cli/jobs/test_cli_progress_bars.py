@@ -243,6 +243,6 @@ async def test_ctrl_c_restores_terminal_and_erases_progress_bars() -> None:
         os.close(slave)
         os.close(master)
     assert terminal.text == [
-        "shop v2 is restarting; Ctrl-C stops watching, the job keeps running",
+        "shop v2 is restarting; Ctrl-C stops watching but leaves the job running",
         "stopped watching; shop keeps running. next: cube status shop",
     ]
