@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -16,7 +16,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import VolumeFailure
+from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.streams import RecordArchive
 from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import set_of
@@ -26,6 +26,7 @@ from cube.postgres.core.archive import (
     Piece,
     Position,
     expired_pieces,
+    has_gap,
     needs_base,
     next_piece,
 )
@@ -39,6 +40,7 @@ TIDY_MS = 3_600_000
 BASE_MS_MIN = 3_600_000  # between the base backups that gaps cause
 FORGET_TIMEOUT_S = 120.0  # restic needs the repository to itself, and uploads wait meanwhile
 FLUSH_TIMEOUT_S = 120.0
+STALL_S = 300.0  # an upload that takes this long is reported, but goes on
 FAILURES_MAX = 2  # in a row, before one is recorded; a single one may be due to a restart
 
 _log = logging.getLogger(__name__)
@@ -50,7 +52,7 @@ class WalStore(Protocol):
     async def position(self, unless: str) -> Position | None:
         """Commit, and return the position after that, or None if the server is not running.
 
-        If its `transactions` still equal `unless`, return the position without a commit.
+        If its `activity` still equals `unless`, return the position without a commit.
         """
         ...
 
@@ -80,13 +82,32 @@ class ArchiveLoop:
     async def run(self) -> None:
         await Workers(self.states, self._wanted, self._keep_archiving).run()
 
-    async def flush(self, name: str) -> None:
-        """Upload the volume's newest WAL now, if its server runs on this node."""
-        if archiver := self._archivers.get(name):
-            try:
-                await within(FLUSH_TIMEOUT_S, archiver.upload(is_forced=True))
-            except VolumeFailed as error:
-                await self.on_failed(name, error)
+    async def flush(self, name: str) -> bool:
+        """Upload the volume's newest WAL now, if its server runs here. Return False if that fails."""
+        archiver = self._archivers.get(name)
+        try:
+            if not archiver or await within(FLUSH_TIMEOUT_S, archiver.upload(is_forced=True)):
+                return True
+            failure = VolumeFailure(FailureCode.WAL_STALLED)
+        except VolumeFailed as error:
+            failure = error.failure
+        await self._record(name, failure)
+        return False
+
+    @contextlib.contextmanager
+    def reporting_stall(self, name: str) -> Iterator[None]:
+        """Record a failure if the block takes STALL_S. A dead host's lock lasts half an hour."""
+
+        async def report() -> None:
+            while True:
+                await asyncio.sleep(STALL_S)
+                await self._record(name, VolumeFailure(FailureCode.WAL_STALLED))
+
+        reporting = asyncio.create_task(report())
+        try:
+            yield
+        finally:
+            reporting.cancel()
 
     async def on_failed(self, name: str, error: VolumeFailed) -> None:
         _log.warning("wal_not_archived volume=%s cause=%r", name, str(error))
@@ -151,13 +172,14 @@ class _Archiver:
                     expired = expired_pieces(await self._read(), clock.now_ms())
                     await within(FORGET_TIMEOUT_S, self._store.forget(expired))
                 is_first = self._is_on and self._uploaded is None
-                position = await self.upload()
-                if position is not None or not self._is_on:
-                    await self._loop.on_up_to_date(self._name)
+                with self._loop.reporting_stall(self._name):
+                    position = await self.upload()
                 if is_first:
                     pause_s = FIRST_BASE_S if position else STARTING_S
                 elif position is not None:
                     await self._ensure_base(position.chain(self._lineage))
+                if position is not None or not self._is_on:
+                    await self._loop.on_up_to_date(self._name)
             except VolumeFailed as error:
                 await self._loop.on_failed(self._name, error)
             await asyncio.sleep(pause_s)
@@ -167,9 +189,9 @@ class _Archiver:
         async with self._uploading:
             last, unless = self._uploaded, ""
             if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
-                unless = last.transactions
+                unless = last.activity
             position = await self._store.position(unless) if self._is_on else None
-            if position is not None and position.transactions != unless:
+            if position is not None and position.activity != unless:
                 archive = self._archive or await self._store.read()
                 piece, files = next_piece(archive, self._lineage, position)
                 await self._store.upload(piece, files)
@@ -184,12 +206,14 @@ class _Archiver:
             return self._archive
 
     async def _ensure_base(self, chain: str) -> None:
+        """Start a base backup if one is needed. Raise VolumeFailed while the WAL has a gap."""
         now_ms = self._loop.clock.now_ms()
-        if (
-            now_ms >= self._base_at_ms
-            and needs_base(self._archive or Archive(), chain, now_ms)
-            and needs_base(await self._read(), chain, now_ms)  # one may have been made meanwhile
-            and await self._loop.start_backup(self._name)
-        ):
+        if not needs_base(self._archive or Archive(), chain, now_ms):
+            return
+        archive = await self._read()  # one may have been made meanwhile
+        is_due = now_ms >= self._base_at_ms and needs_base(archive, chain, now_ms)
+        if is_due and await self._loop.start_backup(self._name):
             _log.info("base_backup_started volume=%s", self._name)
             self._base_at_ms = now_ms + BASE_MS_MIN
+        if has_gap(archive, chain, now_ms):
+            raise VolumeFailed(FailureCode.WAL_GAP)

@@ -86,13 +86,12 @@ class NodeArchives:
         """Fill the operation's new copy with the database as it was at the requested time."""
         request, databases, restic = operation.request, self.databases, self.repository()
         name, at_ms = request.names[0], request.until_ms
-        if request.source == request.target:
-            await self.loop.flush(name)
+        is_uploaded = request.source != request.target or await self.loop.flush(name)
         found = await _read(restic, _owner_tag(operation.state, request.source, name))
         if (replay := archive.replay_to(found, at_ms)) is None:
-            raise VolumeFailed(
-                FailureCode.NOT_ARCHIVED, str(archive.last_covered_ms(found, at_ms) or "")
-            )
+            is_pending = not is_uploaded and all(one.at_ms <= at_ms for one in found.pieces)
+            code = FailureCode.NOT_UPLOADED if is_pending else FailureCode.NOT_ARCHIVED
+            raise VolumeFailed(code, str(archive.last_covered_ms(found, at_ms) or ""))
         image, disk = await self._image(operation.state, request), databases.disk()
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
         await check_space(disk, sum(one.end - one.start for one in replay.pieces))
@@ -153,7 +152,7 @@ class _Store:
                 return None
             self._path, psql = connection.path, connection.primary.psql
             position = await wal_position(psql)
-            return position if position.transactions == unless else await commit_marker(psql)
+            return position if position.activity == unless else await commit_marker(psql)
 
     async def read(self) -> Archive:
         await self._repository().ensure()

@@ -103,6 +103,8 @@ def describe_backup_failure(data: VolumeData, node: str) -> FailureView | None:
     if data.archive_failure is None:
         return None
     view = describe_failure(data.archive_failure, OperationKind.BACKUP, data.name, node)
+    if data.archive_failure.code is FailureCode.WAL_GAP:
+        return view
     why = f"its WAL is not being uploaded, so recent commits cannot be restored: {view.why}"
     return msgspec.structs.replace(view, why=why)
 

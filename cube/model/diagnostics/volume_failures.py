@@ -139,6 +139,18 @@ _TEXTS = {
         "the archived WAL does not cover that time{detail}",
         "choose another time, or set --at to a backup id from cube volume history {name}",
     ),
+    FailureCode.NOT_UPLOADED: (
+        "the WAL for that time could not be uploaded{detail}",
+        "fix the cause that cube status shows and try again, or choose an earlier time",
+    ),
+    FailureCode.WAL_GAP: (
+        "its archived WAL has a gap, so recent commits cannot be restored until the next backup",
+        "{again}",
+    ),
+    FailureCode.WAL_STALLED: (
+        "the repository is locked or too slow",
+        "wait; a lock that a dead host left behind expires after 30 minutes",
+    ),
     FailureCode.RECOVERY: (
         "PostgreSQL could not replay the WAL: {detail}",
         "choose another time, or set --at to a backup id from cube volume history {name}",
@@ -252,7 +264,7 @@ def _detail(failure: VolumeFailure) -> str:
             return f"exit code {code}"
         case FailureCode.REPOSITORY_GONE, _:
             return "has been replaced by another one" if detail else "is no longer at its address"
-        case FailureCode.NOT_ARCHIVED, [int(at_ms)]:
+        case FailureCode.NOT_ARCHIVED | FailureCode.NOT_UPLOADED, [int(at_ms)]:
             return f"; the nearest earlier one is {format_time(at_ms)}"
         case FailureCode.BAD_ARCHIVE, []:
             return "it is truncated"

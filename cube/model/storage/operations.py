@@ -125,6 +125,9 @@ class FailureCode(enum.StrEnum):
     REPLICATION = "replication"  # the output of one of PostgreSQL's programs
     NOT_STARTING = "not_starting"  # the last error in the log of a standby's server
     NOT_ARCHIVED = "not_archived"  # the nearest earlier time that can be restored, in ms, if any
+    NOT_UPLOADED = "not_uploaded"  # as for NOT_ARCHIVED; the WAL is still only on the server
+    WAL_GAP = "wal_gap"  # no detail; WAL is missing since the newest base backup
+    WAL_STALLED = "wal_stalled"  # no detail
     RECOVERY = "recovery"  # the output of the server that replayed the WAL
 
 

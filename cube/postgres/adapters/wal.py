@@ -15,7 +15,8 @@ _POSITION = f"""
 select json_build_object(
     'system_id', (select system_identifier from pg_control_system()),
     'timeline', ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::int,
-    'flushed', lsn - '0/0', 'at_ms', {_NOW_MS}, 'transactions', pg_current_snapshot()::text,
+    'flushed', lsn - '0/0', 'at_ms', {_NOW_MS},
+    'activity', concat(pg_current_snapshot(), ' ', pg_walfile_name(lsn)),
     'segment_bytes', (select bytes_per_wal_segment from pg_control_init()),
     'files', (select json_agg(name) from pg_ls_waldir()))
 from pg_current_wal_flush_lsn() lsn;

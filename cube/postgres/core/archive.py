@@ -37,7 +37,9 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     segment_bytes: int
     files: tuple[str, ...] = ()  # in pg_wal
-    transactions: str = ""  # changes whenever a transaction ends
+    # This changes when a transaction ends, and also with the segment: a new standby's WAL begins in
+    # a new segment, so the archive must get that far even if the database is idle.
+    activity: str = ""
 
     def chain(self, lineage: str) -> str:
         return f"{lineage}.{self.system_id}"
@@ -115,18 +117,23 @@ def next_piece(archive: Archive, lineage: str, position: Position) -> tuple[Piec
         for name in sorted(position.files)
         if _SEGMENT.fullmatch(name) and int(name[:8], 16) <= position.timeline
     }
-    start = current = (position.flushed - 1) // size * size
+    current = (position.flushed - 1) // size * size
+    starts = []  # in order of preference
     if earlier := _pieces_of(archive, chain):
         last = earlier[-1]
         # After a failover that lost commits, the archive is ahead of where the new timeline begins.
         forks = (at for at, name in on_disk.items() if int(name[:8], 16) > last.timeline)
         needed = min(last.end // size * size, current, *forks)
         is_small = last.timeline == position.timeline and last.end - last.start < PIECE_BYTES
-        for first in (min(last.start, needed), needed) if is_small else (needed,):
-            offsets = range(first, current, size)
-            if len(offsets) < PIECE_FILES_MAX and all(at in on_disk for at in offsets):
-                start = first
-                break
+        starts += [min(last.start, needed), needed] if is_small else [needed]
+    # A promoted standby lacks the WAL from before its seed, but may have all since a base backup.
+    starts += [one.start // size * size for one in archive.bases if one.chain == chain]
+
+    def is_on_disk(first: int) -> bool:
+        offsets = range(first, current, size)
+        return 0 <= current - first < PIECE_FILES_MAX * size and all(map(on_disk.get, offsets))
+
+    start = next(filter(is_on_disk, starts), current)
     files = [on_disk[at] for at in range(start, position.flushed, size) if at in on_disk]
     files += {f"{position.timeline:08X}.history"}.intersection(position.files)
     return Piece(chain, position.timeline, start, position.flushed, position.at_ms), files
@@ -152,8 +159,14 @@ def last_covered_ms(archive: Archive, before_ms: int) -> int | None:
 
 def needs_base(archive: Archive, chain: str, now_ms: int) -> bool:
     """Return True unless the chain's WAL is complete since a base backup in the window."""
+    has_base = any(one.chain == chain for one in _recent_bases(archive, now_ms))
+    return not has_base or has_gap(archive, chain, now_ms)
+
+
+def has_gap(archive: Archive, chain: str, now_ms: int) -> bool:
+    """Return True if WAL is missing since the chain's newest base backup in the window."""
     bases = [one for one in _recent_bases(archive, now_ms) if one.chain == chain]
-    return not (bases and _back_to(bases[-1], _pieces_of(archive, chain)))
+    return bool(bases) and not _back_to(bases[-1], _pieces_of(archive, chain))
 
 
 def expired_pieces(archive: Archive, now_ms: int) -> list[str]:

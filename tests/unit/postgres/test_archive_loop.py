@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from unittest.mock import Mock
 
+import pytest
 from msgspec.structs import replace
 
 from cube.api.attention import findings
@@ -32,7 +33,8 @@ class Store:
     def __init__(self, lineage: str) -> None:
         self.clock, self.chain = VirtualClock(), f"{lineage}.7"
         self.segment, self.commits = 1, 0
-        self.is_busy, self.is_down = True, False
+        self.is_busy, self.is_down, self.is_locked = True, False, False
+        self.flush: Callable[[str], Awaitable[bool]]
         self.bases: list[Base] = []
         self.pieces: list[Piece] = []
 
@@ -45,13 +47,15 @@ class Store:
             at_ms=self.clock.now_ms(),
             segment_bytes=SEGMENT,
             files=(f"00000001{self.segment:016X}",),
-            transactions=str(self.commits),
+            activity=str(self.commits),
         )
 
     async def read(self) -> Archive:
         return Archive(tuple(self.bases), tuple(self.pieces))
 
     async def upload(self, piece: Piece, files: Sequence[str]) -> None:
+        while self.is_locked:
+            await asyncio.sleep(10)
         if self.is_down:
             raise VolumeFailed(FailureCode.UNREACHABLE)
         self.pieces.append(piece._replace(snapshot=str(piece.at_ms)))
@@ -79,9 +83,17 @@ async def archiving(cluster: Streaming | None = None) -> AsyncIterator[Store]:
         store=lambda _: contextlib.nullcontext(store),
         start_backup=store.back_up,
     )
+    store.flush = loop.flush
     running = asyncio.create_task(loop.run())
     yield store
     running.cancel()
+
+
+def details(cluster: Streaming) -> list[str]:
+    """Return what `cube status` says about failing backups."""
+    warnings = {Topic.VOLUME_BACKUPS: backup_warnings(cluster.state, cluster.now_ms)}
+    found = findings(cluster.state, cluster.now_ms, warnings, SlotsOfJobs(), Mock())
+    return [one.detail for one in found if one.code is FindingCode.BACKUP_FAILED]
 
 
 @virtual
@@ -99,23 +111,58 @@ async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
 @virtual
 async def test_failing_uploads_need_attention_until_one_succeeds() -> None:
     cluster = Streaming()
-
-    def details() -> list[str]:
-        warnings = {Topic.VOLUME_BACKUPS: backup_warnings(cluster.state, cluster.now_ms)}
-        found = findings(cluster.state, cluster.now_ms, warnings, SlotsOfJobs(), Mock())
-        return [one.detail for one in found if one.code is FindingCode.BACKUP_FAILED]
-
     async with archiving(cluster) as store:
         await asyncio.sleep(30)
         store.is_down = True
         await asyncio.sleep(60)
-        assert details() == []
+        assert details(cluster) == []
         await asyncio.sleep(60)
-        [detail] = details()
+        [detail] = details(cluster)
         assert "WAL is not being uploaded" in detail and "cannot be reached" in detail
         store.is_down = False
         await asyncio.sleep(60)
-        assert details() == []
+        assert details(cluster) == []
+
+
+@virtual
+async def test_gap_needs_attention_until_the_next_base_backup() -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        await asyncio.sleep(600)
+        store.segment += 5  # too soon after the first base backup for another
+        await asyncio.sleep(180)
+        [detail] = details(cluster)
+        assert "WAL has a gap" in detail
+        await store.back_up("")
+        await asyncio.sleep(70)
+        assert details(cluster) == []
+
+
+@virtual
+async def test_upload_that_waits_for_a_dead_hosts_lock_needs_attention() -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        await asyncio.sleep(100)
+        store.is_locked = True
+        await asyncio.sleep(400)
+        [detail] = details(cluster)
+        assert "WAL is not being uploaded" in detail and "locked" in detail
+        store.is_locked = False
+        await asyncio.sleep(20)
+        assert details(cluster) == []
+
+
+@pytest.mark.parametrize("fault", ["is_down", "is_locked"])
+@virtual
+async def test_flush_says_whether_the_newest_wal_was_uploaded(fault: str) -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        await asyncio.sleep(100)
+        name = data_on(cluster, "a").name
+        assert await store.flush(name)
+        setattr(store, fault, True)
+        assert not await store.flush(name)
+        assert len(details(cluster)) == 1
 
 
 @virtual

@@ -86,6 +86,23 @@ def test_next_piece_continues_the_archive(
     assert found == piece("", int(uploaded.split()[0][2:]), flushed, 9, timeline)
 
 
+@pytest.mark.parametrize("pieces", [[], [piece("a", 1, 1.5, 50)]], ids=["first", "after a gap"])
+def test_promoted_standby_uploads_the_wal_since_a_base_backup(pieces: list[Piece]) -> None:
+    """The old home died before its next upload, and the standby was seeded after its last one."""
+    position = Position(
+        system_id=7,
+        timeline=2,
+        flushed=int(5.5 * SEGMENT),
+        at_ms=120_000,
+        segment_bytes=SEGMENT,
+        files=tuple(files("1/2 1/3 1/4 1/5 2/5 2.history")),
+    )
+    bases = [base("gone", 1.7, 60), base("other", 2.5, 70, "x.7"), base("A", 3.5, 100)]
+    found, names = next_piece(Archive(bases, pieces), "abc", position)
+    assert names == files("1/3 1/4 2/5 2.history")
+    assert replay_to(Archive(bases, [*pieces, found]), 110_000) == (bases[-1], [found])
+
+
 HISTORY = Archive(
     bases=[base("A", 1.5, 100), base("B", 20.2, 600), base("C", 4.5, 900, "new.7")],
     pieces=[
