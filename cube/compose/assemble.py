@@ -131,7 +131,7 @@ class Assembly:
         roots = []
         for tree in documents:
             if not isinstance(tree, dict):
-                problem = f"is not a compose file: it contains {kind(tree)}"
+                problem = f"is not a compose file: expected a map, found {kind(tree)}"
                 self._reject(at[:-1], problem, "add a top-level services key")
                 return []
             roots.append(placed(tree, at))
@@ -189,7 +189,7 @@ class Assembly:
         """Convert a path that is relative to `directory` into a project-relative path."""
         text = path_node.value
         if not isinstance(text, str) or not text or "\0" in text:
-            self._reject(path_node.at, f"must be the path of a file, not {kind(text)}")
+            self._reject(path_node.at, f"must be a file path, not {kind(text)}")
             return None
         if "://" in text or text.startswith(_REMOTE_PREFIXES):
             hint = "download the file and use its local path"

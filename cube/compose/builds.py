@@ -189,7 +189,7 @@ def _secrets(
         secret = known.get(source)
         if not isinstance(secret, dict):
             hint = f"define it at the top level: secrets: {{ {source[:40]}: {{ file: … }} }}"
-            section.reading.errors.add(path, f"there is no secret {shown(source)}", hint)
+            section.reading.errors.add(path, f"secret {shown(source)} is not defined", hint)
         elif isinstance(file := secret.get("file"), str):
             flags += ["--secret", f"id={name},src={file}"]
         elif isinstance(variable := secret.get("environment"), str):

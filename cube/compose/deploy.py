@@ -342,7 +342,7 @@ def _swap(section: ComposeSection, limit: int | None, group: GroupDraft) -> None
             group.put("docker.memory_swap", swap, section.at(key))
         return
     if not limit or memory_and_swap < limit:
-        section.error(key, "requires mem_limit, and must be at least as large")
+        section.error(key, "requires mem_limit and must not be less than it")
     elif memory_and_swap > limit:
         group.put("docker.memory_swap", memory_and_swap - limit, section.at(key))
 

@@ -21,7 +21,7 @@ _DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 _NAME_A_NODE = "use deploy.placement.constraints to select the node that should hold the files"
 _NODE_PATHS = f"each node has its own {{}}; {_NAME_A_NODE}"
 _SEPARATE_VOLUMES = (
-    "containers on different nodes each have their own copy of {}; if they must share the data, "
+    "containers on different nodes use separate copies of {}; if they must share the data, "
     "use a network volume, or pin them to one node with deploy.placement.constraints"
 )
 _FIXED_ADDRESSES = (

@@ -56,7 +56,7 @@ def read_dotenv(
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
-        errors.add(path, f"is {len(data)} bytes long; at most {FILE_BYTES_MAX} are accepted")
+        errors.add(path, f"is {len(data)} bytes long; the limit is {FILE_BYTES_MAX}")
         return variables_read
     try:
         text = decoded(data)

@@ -55,7 +55,8 @@ _VOLUMES = (
     "cube volume ls"
 )
 _WIDENED = (
-    "all users in the container can read {}, not just its group; use chmod 600 to prevent that"
+    "all users in the container can read {}, not just the owning group; use chmod 600 to "
+    "restrict access"
 )
 READ_ALL = 0o444
 _OTHERS_READ = 0o044
@@ -102,8 +103,8 @@ def mounts_of(
     if inner and _is_written(reading, path) and not reading.inputs.may_nest_volumes:
         reading.note(
             at,
-            f"does not show the data in {shown(min(inner))}, because an application's job cannot "
-            f"nest volumes; to share it, mount {shown(path)} in all services",
+            f"will not include the data in {shown(min(inner))}, because jobs in an application "
+            f"cannot use nested volumes; to share the data, mount {shown(path)} in all services",
             Weight.DANGER,
         )
         inner = {}

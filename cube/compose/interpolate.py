@@ -78,7 +78,7 @@ class Interpolation:
         try:
             if len(text) > VALUE_CHARS_MAX:
                 raise _InterpolationError(
-                    f"is {len(text)} characters long; at most {VALUE_CHARS_MAX} are accepted"
+                    f"is {len(text)} characters long; the limit is {VALUE_CHARS_MAX}"
                 )
             result = self._substitute(path, text, 0)
         except _InterpolationError as bad:
@@ -169,12 +169,12 @@ class Interpolation:
     def _value(self, path: str, name: str) -> str:
         if self._variables is None:
             raise _InterpolationError(
-                f"{name} is not set: the API has no environment",
+                f"{name} is not set: no variables were sent to the API",
                 "send the variables with the file, or deploy with `cube run FILE`",
             )
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)
-            self._assumed.setdefault(name, f"it is empty in {path}")
+            self._assumed.setdefault(name, f"an empty string is used in {path}")
         return self._use(name, self._variables.get(name, ""))
 
     def _use(self, name: str, value: str) -> str:

@@ -58,7 +58,7 @@ def _refused(words: str, hint: str = "", *neutral: object) -> Key:
 # The top-level sections whose entries are imported from an included compose file.
 KINDS = ("services", "networks", "volumes", "secrets", "configs", "models")
 _NO_WINDOWS = "applies only to Windows, which Cube does not support"
-_NO_ADDRESS = "Cube assigns container addresses itself; connect to the service by name"
+_NO_ADDRESS = "container addresses are assigned automatically; connect to the service by name"
 _SINGLE_INTERFACE = "no effect: a container reaches all of its networks through a single interface"
 _NO_REAL_TIME = (
     "real-time scheduling is not supported; use deploy.resources.reservations.cpus instead"
@@ -84,7 +84,7 @@ TOP = {
         "Docker Model Runner is not supported", "run the model as a separate service"
     ),
     "networks": _honoured(
-        "the names in each group's `networks`; services on the same network reach each other by name"
+        "each group's `networks`; services on the same network can reach each other by name"
     ),
     "volumes": _honoured("named volumes that services can mount"),
     "secrets": _honoured(
@@ -104,14 +104,15 @@ SERVICE = {
     ),
     "build": _honoured(
         "`cube run --build` builds the image and pushes it to the cluster; without --build, the "
-        "cluster's copy is used, or else `image` is pulled. `image` defaults to PROJECT-SERVICE"
+        "cluster's copy is used if there is one; otherwise `image` is pulled. `image` defaults "
+        "to PROJECT-SERVICE"
     ),
     "cap_add": _honoured("docker.cap_add"),
     "cap_drop": _honoured("docker.cap_drop"),
     "cgroup": _honoured("docker.cgroup: private, host"),
     "cgroup_parent": _warned("is ignored; limit each service with deploy.resources instead"),
     "command": _honoured(
-        "command; a string is not run by a shell, so it is split into words and truncated at `;`, "
+        "command; a string is not run by a shell, but is split into words and truncated at `;`, "
         "`&`, `|`, `<` or `>`"
     ),
     "configs": _honoured("mounts of type config; the default target is /NAME"),
@@ -237,11 +238,13 @@ SERVICE = {
     "userns_mode": _honoured("docker.userns_mode: host"),
     "uts": _honoured("docker.uts: host"),
     "volumes": _honoured(
-        "mounts; a relative path is handled according to its contents (see above)"
+        "mounts; how a relative path is handled depends on its contents (see above)"
     ),
-    "volumes_from": _honoured("the mounts that the file lists for the other service"),
+    "volumes_from": _honoured("the other service's mounts, as listed in the compose file"),
     "working_dir": _honoured("working_dir"),
-    "x-cube": _honoured("any group key from a job file; takes precedence over the compose keys"),
+    "x-cube": _honoured(
+        "accepts any group key from the job file format; takes precedence over the compose keys"
+    ),
 }
 
 DEPLOY = {
@@ -268,7 +271,7 @@ DEPLOY = {
 }
 
 UPDATE = {
-    "delay": _honoured("update.min_healthy, if it is longer than monitor or its default of 10s"),
+    "delay": _honoured("update.min_healthy, if longer than monitor (10s by default)"),
     "failure_action": _honoured("update.on_failure: pause or rollback"),
     "max_failure_ratio": _remarked(
         "a rollout fails as soon as one container runs out of restart attempts", 0, "0"
@@ -477,7 +480,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "name": _honoured("the port's name"),
         "protocol": _honoured("protocol: tcp or udp"),
         "published": _honoured(
-            "publish, or host with `mode: host` or an address; if a range maps to a single "
+            "publish, or host if `mode: host` or an address is set; if a range maps to a single "
             "target, its first port is used"
         ),
         "target": _honoured("target"),
@@ -517,7 +520,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "volumes.bind": {
         "create_host_path": _honoured(
-            "create; the short syntax implies it unless the mount is read-only"
+            "create; implied by the short syntax unless the mount is read-only"
         ),
         "propagation": _honoured("options; applies only to host paths"),
         "recursive": _refused(
@@ -553,7 +556,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "ports still accept IPv6 connections"
         ),
         "external": _honoured(
-            "the name is used without a prefix, and services of any job on the network can reach "
+            "the name is used without a prefix, so services from different jobs on this network can reach "
             "each other. `host` and `none` become docker.network_mode"
         ),
         "internal": _honoured(

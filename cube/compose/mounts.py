@@ -142,7 +142,7 @@ def _last_at_each_target(
         if target in by_target and by_target[target][1] != mount:
             reading.note(
                 by_target[target][0],
-                f"is replaced by a later mount at {shown(target)}; remove one of them",
+                f"is overridden by a later mount at {shown(target)}; remove one of them",
             )
         by_target[target] = (path, mount)
     return list(by_target.values())
@@ -247,7 +247,7 @@ def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> Non
             mount["no_copy"] = True
     elif option in ("z", "Z"):
         if is_bind:  # the engine labels volumes itself
-            hint = "on a node with SELinux, run chcon -R -t container_file_t on it"
+            hint = "if the node uses SELinux, run chcon -R -t container_file_t on the directory"
             reading.note(path, f"the directory is not relabelled: {hint}")
     elif option not in PROPAGATIONS:
         accepted = f"accepted: {', '.join(_OPTIONS)}"
@@ -295,7 +295,10 @@ def _create_if_missing(
         return
     if TIME_ZONE_PATH.fullmatch(source):
         if not mount.get("read_only"):
-            reading.note(path, 'is writable, so it needs allow = ["bind"]; add :ro to avoid that')
+            reading.note(
+                path,
+                'is writable, so it needs allow = ["bind"] on the node; add :ro if read access is enough',
+            )
         return
     if is_asked or not (mount.get("read_only") or is_system_path(source)):
         mount["create"] = True

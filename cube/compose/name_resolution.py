@@ -19,7 +19,7 @@ def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
         group.put("links", links, section.at("external_links"))
     if external:
         message = (
-            "resolves only Cube services that share a network with this service; deploy the "
+            "only Cube services that share a network with this service can be resolved; deploy the "
             "linked services with Cube too"
         )
         section.reading.note(section.at("external_links"), message)

@@ -249,7 +249,7 @@ def _address(section: ComposeSection, path: str, host_ip: str) -> str:
         return ""
     section.reading.errors.add(
         path,
-        f"{shown(host_ip)} is a specific IPv6 address, and Cube cannot bind a port to one",
+        f"{shown(host_ip)} is not supported: ports cannot be bound to a specific IPv6 address",
         "use the host's IPv4 address, or omit the address to listen on all interfaces",
     )
     return ""
@@ -380,7 +380,7 @@ def read_networks(
             if mode not in _BUILTIN_NETWORKS:
                 message = (
                     "services cannot resolve each other by name on a Docker Engine network; use "
-                    "networks if they need to"
+                    "the networks key if they need name resolution"
                 )
                 section.reading.note(section.at("network_mode"), message)
     names: list[str] = []

@@ -57,7 +57,7 @@ def summarize_notes(
     if is_complete or len(lines) <= LINES_MAX:
         return tuple(lines)
     more = len(lines) - LINES_MAX + 1
-    return (*lines[: LINES_MAX - 1], f"and {more} more; cube job convert FILE lists them")
+    return (*lines[: LINES_MAX - 1], f"and {more} more; run cube job convert FILE to see them all")
 
 
 def _line(notes: Sequence[Note], names_max: int) -> str:

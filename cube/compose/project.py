@@ -264,7 +264,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     if not services and (root.raw("services") is None or root.raw("services") == {}):
         root.error("services", "at least one service is required")
     if len(services) > GROUPS_MAX:
-        root.error("services", f"has {len(services)} services; at most {GROUPS_MAX} are accepted")
+        root.error("services", f"has {len(services)} services; the limit is {GROUPS_MAX}")
         return volume_prefix
     active_services = _active_services(reading, services)
     if services and not active_services:
@@ -350,7 +350,7 @@ def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str
         return x_cube["name"], x_cube["name"]
     text = chosen or written or reading.inputs.project
     if not text:
-        root.error("name", "is required by the API", NAME_ACCEPTED)
+        root.error("name", "is required when deploying through the API", NAME_ACCEPTED)
         return "unnamed", "unnamed"
     name = job_name(text)
     if not NAME.fullmatch(name):

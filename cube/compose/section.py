@@ -298,7 +298,7 @@ class ComposeSection:
         ms = _duration_ms(value) if isinstance(value, str) else None
         if ms is None and value != 0:
             is_long = isinstance(value, str) and _DURATION.fullmatch(value)
-            problem = "is more than ten years" if is_long else "is not a duration"
+            problem = "exceeds the maximum of ten years" if is_long else "is not a duration"
             self.error(
                 key, f"{shown(value)} {problem}", "use a duration such as 1m30s, 10s or 500ms"
             )
@@ -312,7 +312,7 @@ class ComposeSection:
         if size is None:
             is_size = isinstance(value, str) and _SIZE.fullmatch(value)
             is_large = is_size or (isinstance(value, int | float) and value > units.SIZE_BYTES_MAX)
-            problem = "is more than 1 PiB" if is_large else "is not a size"
+            problem = "exceeds the maximum of 1 PiB" if is_large else "is not a size"
             self.error(
                 key,
                 f"{shown(value)} {problem}",
@@ -338,7 +338,7 @@ class ComposeSection:
             self.error(key, f"must be a list, not {kind(value)}")
             return []
         if len(value) > _items_max(key):
-            self.error(key, f"has {len(value)} items; at most {_items_max(key)} are accepted")
+            self.error(key, f"has {len(value)} items; the limit is {_items_max(key)}")
             return []
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
@@ -367,9 +367,7 @@ class ComposeSection:
         if not isinstance(value, str):
             return self.words(key)
         if len(value) > TEXT_CHARS_MAX:
-            self.error(
-                key, f"is {len(value)} characters long; at most {TEXT_CHARS_MAX} are accepted"
-            )
+            self.error(key, f"is {len(value)} characters long; the limit is {TEXT_CHARS_MAX}")
             return None
         if cut := _BEFORE_OPERATOR.match(value):
             self.reading.note(
@@ -393,7 +391,7 @@ class ComposeSection:
         result: dict[str, str | None] = {}
         if isinstance(value, dict):
             if len(value) > _items_max(key):
-                self.error(key, f"has {len(value)} entries; at most {_items_max(key)} are accepted")
+                self.error(key, f"has {len(value)} entries; the limit is {_items_max(key)}")
                 return result
             for name, inner in value.items():
                 result[name] = as_text(inner)
@@ -436,7 +434,7 @@ class ComposeSection:
         if value is not None and not isinstance(value, dict):
             self.error(key, f"must be a map, not {kind(value)}")
         elif value is not None and len(value) > ITEMS_MAX:
-            self.error(key, f"has {len(value)} entries; at most {ITEMS_MAX} are accepted")
+            self.error(key, f"has {len(value)} entries; the limit is {ITEMS_MAX}")
         elif value is not None:
             for name, inner in value.items():
                 yield join(self.at(key), name), name, inner

@@ -31,7 +31,7 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
             accepted = ", ".join(
                 key for key in SOURCES if kind is StoredKind.CONFIG or key != "content"
             )
-            inner.error("external", f"has no value: {accepted} or external: true is required")
+            inner.error("external", f"no source is specified; set {accepted} or external: true")
         elif len(sources) > 1:
             inner.error(sources[1], f"conflicts with {sources[0]}", "remove one of them")
         file = tree.get("file") if isinstance(tree, dict) else None

@@ -78,7 +78,7 @@ def _bind(reading: Reading, at: str, device: str, words: list[str]) -> dict[str,
             )
     reading.note(
         at,
-        "becomes a bind mount, so an empty directory is not filled with the image's files, and "
+        "becomes a bind mount, so an empty directory is not populated with the image's files, and "
         "Cube does not back up host directories; remove driver_opts if you need either",
     )
     return mount
@@ -95,7 +95,7 @@ def _tmpfs(reading: Reading, at: str, options: str, users: int) -> dict[str, obj
         return None
     reading.note(
         at,
-        "becomes a separate tmpfs in each container, mounted with nosuid and nodev and not filled "
+        "becomes a separate tmpfs in each container, mounted with nosuid and nodev and not populated "
         "with the image's files",
         Weight.NOTE,
     )

@@ -189,7 +189,7 @@ class _Builder:
         if is_plain and text in _NULL:
             _reject(f"has an empty key {_at(event)}")
         if text in frame.tree or (frame.is_merge and frame.merges):
-            self._add_error(frame.path, text, f"is given more than once {_at(event)}")
+            self._add_error(frame.path, text, f"is specified more than once {_at(event)}")
         frame.key = text
         self._grow(event, frame, 1, len(text))
 

@@ -458,14 +458,18 @@ def _docker(section: SectionReader) -> DockerSection:
     values = section.read(DockerSection, _BOUNDS)
     for permission in values["allow"]:
         if permission not in ALLOW_WORDS:
-            section.error("allow", f"{shown(permission)} is not accepted", ", ".join(ALLOW_WORDS))
+            section.error(
+                "allow",
+                f"{shown(permission)} is not accepted",
+                "accepted: " + ", ".join(ALLOW_WORDS),
+            )
     section.close({"socket": "host"})
     return DockerSection(**values)
 
 
 def _process(section: SectionReader) -> ProcessSection:
     values = section.read(ProcessSection, _BOUNDS)
-    accepted = ", ".join(PROCESS_ALLOW_WORDS)
+    accepted = f"accepted: {', '.join(PROCESS_ALLOW_WORDS)}"
     for permission in values["allow"]:
         if permission not in PROCESS_ALLOW_WORDS:
             section.error("allow", f"{shown(permission)} is not accepted", accepted)

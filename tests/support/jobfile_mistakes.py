@@ -336,7 +336,7 @@ ONE_ERROR = [
     (GROUP + f'aliases = ["{"a" * 64}"]', "groups.g.aliases[0]", "1 to 63 characters"),
     (GROUP + 'aliases = ["Db", "dB"]', "groups.g.aliases", "lists db more than once"),
     (GROUP + 'aliases = ["G"]', "groups.g.aliases", "g is the group's own name"),
-    (GROUP + f"aliases = {[f'a{n}' for n in range(17)]}", "groups.g.aliases", "at most 16"),
+    (GROUP + f"aliases = {[f'a{n}' for n in range(17)]}", "groups.g.aliases", "the limit is 16"),
     (
         GROUP + 'aliases = ["DB"]\n[groups.db]\nimage = "i"',
         "groups.g.aliases",
@@ -349,7 +349,7 @@ ONE_ERROR = [
     ),
     (GROUP + 'networks = ["a b"]', "groups.g.networks[0]", "letters, digits"),
     (GROUP + 'networks = ["a", "a"]', "groups.g.networks", "lists a more than once"),
-    (GROUP + f"networks = {[f'a{n}' for n in range(17)]}", "groups.g.networks", "at most 16"),
+    (GROUP + f"networks = {[f'a{n}' for n in range(17)]}", "groups.g.networks", "the limit is 16"),
     (PORT + 'ingress = "http://a.org"', "groups.g.ingress", "shop.example.com"),
     (PORT + 'ingress = ["a.org", "a..org"]', "groups.g.ingress[1]", "shop.example.com"),
     (PORT + 'ingress = ["a.org", "A.org"]', "groups.g.ingress", "lists a.org more than once"),

@@ -19,7 +19,7 @@ from cube.compose.routes.route import (
 )
 from cube.model.parsing.tree_reader import shown
 
-_UNVERIFIED = "Caddy would verify the service's certificate, and sites do not"
+_UNVERIFIED = "Caddy would verify the service's certificate, but Cube does not"
 _BLOCK = re.compile(r"caddy(_[0-9]+)?")
 _ADDRESS = re.compile(r"(?:https?://)?([^:/]*)(?::80|:443)?(.*)")
 _PROXY_KEY = re.compile(r"([0-9]+_)?reverse_proxy(_[0-9]+)?")

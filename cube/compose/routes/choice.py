@@ -94,7 +94,7 @@ def _refusal(route: Route, match: Match) -> str:
     if route.guard or route.problem:
         return route.guard or route.problem
     if match.host is None or match.is_partial:
-        return "a site matches only a host name and a path prefix"
+        return "a site can match only on host name and path prefix"
     if not is_site(match):
         is_unset = "" in match.host.split(".")
         hint = " (check for an unset variable)" if is_unset else ""
@@ -116,7 +116,7 @@ def _limit_groups(choices: list[Choice]) -> None:
         taken = sites.setdefault(group, set())
         if ports.setdefault(group, (port, scheme)) != (port, scheme):
             choice.refusal = (
-                "all of a service's sites must use the same port, which here is "
+                "all of a service's sites must use the same port, in this case "
                 f"{port_name(*ports[group])}"
             )
         elif len(taken | {choice.match.site}) > INGRESS_MAX:
@@ -158,5 +158,5 @@ def _conflict(choice: Choice, other: Choice) -> str:
     if is_preferred or not is_first:
         return ""
     if mine.host != theirs.host:
-        return f"the route for {name} has a higher priority, and matches the same requests"
+        return f"the route for {name} has a higher priority and matches the same requests"
     return f"service {other.route.group} has a route for the same requests"

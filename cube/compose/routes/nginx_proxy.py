@@ -55,9 +55,9 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
     scheme = scheme_of(env.get("VIRTUAL_PROTO"))
     problem = scheme_problem(scheme := _SCHEMES.get(scheme, scheme))
     if env.get("VIRTUAL_DEST"):
-        problem = "sites do not rewrite paths as VIRTUAL_DEST does"
+        problem = "Cube does not support path rewriting with VIRTUAL_DEST"
     port, remark = service.port(env.get("VIRTUAL_PORT")), ""
     if not port and not env.get("VIRTUAL_PORT"):
-        port, remark = 80, "set VIRTUAL_PORT if that is the wrong port"
+        port, remark = 80, "to use a different port, set VIRTUAL_PORT"
     priority, steps = len(prefix.rstrip("/")), (_INTERNAL,) if access == "internal" else ()
     yield Route(service.group, path, matches, port, priority, guard, problem, remark, scheme, steps)

@@ -136,7 +136,7 @@ def scheme_problem(scheme: str | None) -> str:
     """Return the reason why a site cannot use this protocol to reach a service, or ""."""
     if scheme_of(scheme) in _SCHEMES:
         return ""
-    return f"the service expects {shown(scheme)}, and sites send only HTTP, HTTPS or h2c"
+    return f"the service expects {shown(scheme)}, but sites support only HTTP, HTTPS and h2c"
 
 
 def port_name(port: int, scheme: str) -> str:

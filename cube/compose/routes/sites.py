@@ -54,7 +54,7 @@ def add_sites(reading: Reading, spec: JobSpec) -> JobSpec:
             reading.note(route.path, f"routes are not converted to sites: {why}", Weight.DANGER)
         return spec
     excluded = {name: why for name, group in spec.groups.items() if (why := _exclusion(group))}
-    excluded |= dict.fromkeys(manual, "x-cube.ingress replaces it")
+    excluded |= dict.fromkeys(manual, "it is overridden by x-cube.ingress")
     choices = choose(routes, excluded, sites_of(spec))
     accepted = [choice for choice in choices if not choice.refusal]
     spec = _with_sites(reading, spec, accepted)
@@ -106,7 +106,7 @@ def _with_storable_users(reading: Reading, route: Route) -> Route:
         if users and not reading.inputs.directory:
             guard = "its users must be stored in a secret, which requires deploying with `cube run FILE`"
         elif StoredRef(StoredKind.SECRET, name) in reading.to_store:
-            guard = f"its login needs the secret name {name}, which is already in use"
+            guard = f"the secret name {name}, needed for its login, is already in use"
     return msgspec.structs.replace(route, guard=route.guard or guard)
 
 
@@ -175,7 +175,7 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
             draft.put("ports.http", {"target": port}, origin)
         elif (existing.target, existing.protocol) != (port, Protocol.TCP):
             refusal = (
-                f"sites use the port named http, but service {name} gives that name to a "
+                f"sites use the port named http, but service {name} already uses that name for a "
                 "different port"
             )
     try:
@@ -239,7 +239,7 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         if any(map(is_wildcard, sites)):
             parts.append("* matches a single DNS label")
         if any(choice.match.site.path for choice in found):
-            parts.append("a path matches only whole segments")
+            parts.append("paths are matched by whole segments")
         files = {name for one in found for name, users in one.route.users.items() if not users}
         parts += [f"secret {name} replaces the usersfile" for name in sorted(files)]
         parts += [route.remark, "to disable this, set x-cube: {ingress: []}"]

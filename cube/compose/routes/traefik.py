@@ -232,9 +232,7 @@ def _sticky_cookie(service: Service, options: _Options) -> str:
 def _port_remark(service: Service, written: str | None) -> str:
     is_assumed = not written and len(service.ports) > 1
     return (
-        "this is the service's lowest port, so specify another in a label if needed"
-        if is_assumed
-        else ""
+        "using the service's lowest port; to use another, set it in a label" if is_assumed else ""
     )
 
 

@@ -50,7 +50,7 @@ def login_problem(options: Options) -> str:
     if _OWNER not in options:
         return ""
     if options.get("basicauth.usersfile"):
-        return "it has both users and a usersfile" if _users(options) else ""
+        return "both users and usersfile are set" if _users(options) else ""
     try:
         parse_users(_users(options))
     except BadPacket as error:

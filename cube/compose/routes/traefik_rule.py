@@ -102,7 +102,7 @@ def _matcher(name: str, value: str) -> list[Match]:
 def _both(left: list[Match], right: list[Match]) -> list[Match]:
     """Return the intersection of two sets of alternatives."""
     if any(a.host and b.host and (a.pattern or b.pattern) for a in left for b in right):
-        raise ValueError("HostRegexp cannot be combined with another host by &&")
+        raise ValueError("HostRegexp cannot be combined with another host using &&")
     return _limited(
         [
             Match(

@@ -62,7 +62,7 @@ def steps_of(pattern: str) -> int:
 def _compiled(pattern: str) -> _Pattern | str:
     """Return the compiled pattern, or an error message if the pattern is invalid."""
     if len(pattern) > PATTERN_CHARS_MAX:
-        return f"is {len(pattern)} characters long; at most {PATTERN_CHARS_MAX} are accepted"
+        return f"is {len(pattern)} characters long; the limit is {PATTERN_CHARS_MAX}"
     import re2  # imported lazily, because loading the native library takes 15 ms
 
     options = re2.Options()

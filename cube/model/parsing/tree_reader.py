@@ -119,7 +119,7 @@ def kind(value: object) -> str:
         return "a table"
     if isinstance(value, list | tuple):
         return "a list"
-    return "nothing" if value is None else "a date or a time"
+    return "nothing" if value is None else "a date or time"
 
 
 def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = False) -> str:
@@ -128,7 +128,7 @@ def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = F
     Line breaks and tabs are allowed only if `lines` is true.
     """
     if len(value) > chars_max:
-        return f"is {len(value)} characters long; at most {chars_max} are accepted"
+        return f"is {len(value)} characters long; the limit is {chars_max}"
     if (_UNPRINTABLE if lines else _CONTROL).search(value):
         return "contains a NUL character" if lines else "contains a control character"
     return ""
@@ -168,7 +168,7 @@ class Table:
             errors.add(path, f"must be a table, not {kind(tree)}")
         if isinstance(tree, RepeatedKeys):
             for key in tree.repeated:
-                errors.add(self.at(key), "is given more than once")
+                errors.add(self.at(key), "is specified more than once")
 
     @property
     def is_empty(self) -> bool:
@@ -344,7 +344,7 @@ class Table:
             self.error(key, f"must be a list, not {kind(value)}")
             return []
         if len(value) > items_max:
-            self.error(key, f"has {len(value)} items; at most {items_max} are accepted")
+            self.error(key, f"has {len(value)} items; the limit is {items_max}")
             return []
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
@@ -382,7 +382,7 @@ class Table:
                 strings.append(item)
                 total += len(item.encode())
         if total > bytes_max:
-            self.error(key, f"is {total} bytes long in total; at most {bytes_max} are accepted")
+            self.error(key, f"is {total} bytes long in total; the limit is {bytes_max}")
         return tuple(strings) if self.ok(key) else ()
 
     def inner(self, key: str, tree: object) -> Table:
@@ -408,9 +408,7 @@ class Table:
     def entries(self, items_max: int, what: str) -> Iterator[tuple[str, object]]:
         """Yield every key and value of a table whose keys are user-defined names."""
         if len(self._tree) > items_max:
-            self.errors.add(
-                self.path, f"has {len(self._tree)} {what}; at most {items_max} are accepted"
-            )
+            self.errors.add(self.path, f"has {len(self._tree)} {what}; the limit is {items_max}")
             for key in self._tree:
                 if isinstance(key, str):
                     self._known[key] = None

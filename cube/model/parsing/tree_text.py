@@ -105,7 +105,7 @@ def json_tree(data: bytes) -> object:
 def decoded(data: bytes, bytes_max: int = TEXT_BYTES_MAX) -> str:
     """Decode a file's contents. Raise BadConfig if the file is too long or not UTF-8."""
     if len(data) > bytes_max:
-        _reject(f"is {len(data)} bytes long; at most {bytes_max} are accepted")
+        _reject(f"is {len(data)} bytes long; the limit is {bytes_max}")
     try:
         return data.decode("utf-8-sig")  # editors on Windows write a byte order mark
     except UnicodeDecodeError as error:

@@ -86,7 +86,7 @@ def test_services_with_identical_build_sections_share_one_image_build() -> None:
     ("tree", "path", "problem"),
     [
         ({"contxt": "."}, "contxt", "did you mean `context`?"),
-        ({"secrets": ["nmp"]}, "secrets[0]", "there is no secret"),
+        ({"secrets": ["nmp"]}, "secrets[0]", 'secret "nmp" is not defined'),
         (
             {"secrets": ["far"]},
             "secrets[0]",

@@ -70,7 +70,7 @@ def bridge(option: str, value: str) -> Tree:
         ({"user": "$WHO"}, {}, "set it in .env"),
         # names and ports
         ({"network_mode": "host"}, {}, "cap_add: [NET_RAW]"),
-        ({"network_mode": "lan"}, {}, "use networks"),
+        ({"network_mode": "lan"}, {}, "use the networks key"),
         ({"ports": ["192.0.2.7:80:80"]}, {}, "deploy.placement.constraints"),
         ({"hostname": "db"}, {}, "choose another name"),
         ({"external_links": ["other"]}, {}, "with Cube too"),
@@ -90,8 +90,8 @@ def bridge(option: str, value: str) -> Tree:
         ({}, bridge("name", "br-mail"), "firewall rules"),
         ({}, {"networks": {"default": {"enable_ipv4": False}}}, "only IPv4"),
         # volumes, files and secrets
-        ({**USES_DATA, "deploy": {"replicas": 2}}, DATA, "own copy of the volume shop_data"),
-        ({**USES_DATA, "deploy": {"mode": "global"}}, {**DATA, "db": USES_DATA}, "own copy"),
+        ({**USES_DATA, "deploy": {"replicas": 2}}, DATA, "separate copies of the volume shop_data"),
+        ({**USES_DATA, "deploy": {"mode": "global"}}, {**DATA, "db": USES_DATA}, "separate copies"),
         ({"volumes": ["/srv/data:/data"]}, {}, "select the node"),
         ({"volumes": ["/srv/media:/media:ro"]}, {}, "select the node"),
         ({"volumes": ["~/data:/data"]}, {}, "select the node"),

@@ -121,7 +121,7 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     assert (found["web"].docker.network_mode, found["web"].aliases) == ("lan", ())
     assert notes == (
         "services.web.network_mode: services cannot resolve each other by name on a Docker Engine "
-        "network; use networks if they need to",
+        "network; use the networks key if they need name resolution",
     )
 
 

@@ -89,7 +89,7 @@ def test_users_in_a_file_that_is_sent_to_the_api_close_the_route() -> None:
         (using(f"basicauth.users={ANN}"), "escape each $ as $$"),
         (using("basicauth.users=${UNSET}"), "0 users"),
         (using("basicauth.realm=Staff"), "0 users"),
-        (using(USERS, "basicauth.usersfile=/users"), "both users and a usersfile"),
+        (using(USERS, "basicauth.usersfile=/users"), "both users and usersfile are set"),
         (using(USERS, "basicauth.headerfield={a}"), "middleware"),
         (using(USERS, "ipallowlist.sourcerange=10.0.0.1"), "middleware"),
         (using(f"digestauth.users={in_label(ANN)}"), "middleware"),

@@ -75,8 +75,18 @@ def test_included_project_resolves_file_paths_from_its_own_directory() -> None:
 @pytest.mark.parametrize(
     ("kind", "entry", "path", "problem"),
     [
-        ("secrets", None, "external", "has no value: file, environment or external: true"),
-        ("configs", {}, "external", "has no value: file, environment, content or external: true"),
+        (
+            "secrets",
+            None,
+            "external",
+            "no source is specified; set file, environment or external: true",
+        ),
+        (
+            "configs",
+            {},
+            "external",
+            "no source is specified; set file, environment, content or external: true",
+        ),
         ("configs", {"file": "a.txt", "content": "a"}, "content", "conflicts with file"),
         ("configs", {"file": "a.txt", "external": True}, "file", "conflicts with external: true"),
         ("secrets", {"environment": "NOPE"}, "environment", 'the variable "NOPE" is not set'),

@@ -136,9 +136,11 @@ services:
         "services.web.volumes[0]",
         "services.web.volumes[1]",
     }
-    assert "TAG is not set: the API has no environment" in found["services.web.image"]
+    assert "TAG is not set: no variables were sent to the API" in found["services.web.image"]
     assert "deploy with `cube run FILE`" in found["services.web.env_file[0]"]
-    assert errors("services: {web: {image: x}}", API)["name"].startswith("is required by the API")
+    assert errors("services: {web: {image: x}}", API)["name"].startswith(
+        "is required when deploying through the API"
+    )
 
 
 def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> None:

@@ -167,10 +167,10 @@ def test_invalid_or_unsupported_yaml_is_rejected_with_short_message(
 def test_all_duplicate_keys_are_reported_with_their_paths() -> None:
     text = "a:\n  b: 1\n  b: 2\nc: [{d: 1, d: 2}]\na: 3\ne:\n  <<: {x: 1}\n  <<: {y: 2}\n"
     assert problems(text) == [
-        ("a.b", "is given more than once (at line 3, column 3)"),
-        ("c[0].d", "is given more than once (at line 4, column 12)"),
-        ("a", "is given more than once (at line 5, column 1)"),
-        ('e."<<"', "is given more than once (at line 8, column 3)"),
+        ("a.b", "is specified more than once (at line 3, column 3)"),
+        ("c[0].d", "is specified more than once (at line 4, column 12)"),
+        ("a", "is specified more than once (at line 5, column 1)"),
+        ('e."<<"', "is specified more than once (at line 8, column 3)"),
     ]
 
 

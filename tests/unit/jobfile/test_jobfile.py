@@ -275,7 +275,7 @@ def test_port_of_a_container_on_the_host_network_needs_no_target() -> None:
         (b'{"a":' * 50_000, "(file)", "is not "),  # Python 3.14 has the stack to reach the end
         (b"[]", "(file)", "must be a table, not a list"),
         (b"null", "(file)", "must be a table"),
-        (b" " * 6_000_000, "(file)", "at most 5242880"),
+        (b" " * 6_000_000, "(file)", "the limit is 5242880"),
         (b"[" + b"1," * 600_000, "(file)", "more than 524288 keys and values"),
         (b'{"name": "a", "name": "b"}', "name", "more than once"),
         (b'{"priority": NaN}', "priority", "whole number, not nan"),

@@ -95,9 +95,7 @@ def test_invalid_or_missing_env_files_are_reported(tmp_path: Path) -> None:
     done = cube_alone("job", "validate", str(file), cwd=tmp_path, TAG="1")
     assert 'services.web.env_file[0]: there is no file "web.env" in ' in done.err
     (tmp_path / "web.env").write_text("A=b\n" * 200_000)
-    assert (
-        "at most 524288 are accepted" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
-    )
+    assert "the limit is 524288" in cube_alone("job", "validate", str(file), cwd=tmp_path).err
     (tmp_path / "web.env").unlink()
     (tmp_path / "web.env").mkdir()
     assert "cannot read " in cube_alone("job", "validate", str(file), cwd=tmp_path).err
