@@ -399,7 +399,8 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     known = state.notifications
     for one in state.storage.failovers:
         how = " automatically" if one.is_automatic else ""
-        why = f"it moved{how} from {one.source_name} to {one.target_name}; {describe_loss(one)}"
+        loss = reworded(describe_loss(one))
+        why = f"it moved{how} from {one.source_name} to {one.target_name}; {loss}"
         finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, int(one.is_lossless), why)
         is_recent = now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (

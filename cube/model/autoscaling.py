@@ -80,7 +80,7 @@ def describe_policy(policy: Autoscale, reserved_milli: int) -> str:
     """Return the policy in words, with the target in cores."""
     cores = reserved_milli * policy.cpu_permille / 1_000_000
     return (
-        f"{policy.min} to {policy.max} tasks, aiming at {cores:g} cores each "
+        f"{policy.min} to {policy.max} tasks, targeting {cores:g} cores each "
         f"({policy.cpu_permille / 10:g}% of the {reserved_milli / 1000:g} reserved)"
     )
 

@@ -141,7 +141,7 @@ _SITE_TARGETS = {
     FindingCode.SITE_ON_ONE_NODE: "only one node",
 }
 _STANDBY_TEXTS = {
-    FindingCode.FAILOVER_POSSIBLE: ("the node of volume {} is gone", "cube volume failover {}"),
+    FindingCode.FAILOVER_POSSIBLE: ("the node with volume {} is gone", "cube volume failover {}"),
     FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
     FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),
 }
@@ -176,7 +176,7 @@ def describe(finding: Finding) -> Description:
             why = detail or "if this persists, its tasks will be rescheduled on other nodes"
             return Description(f"{subject} is not responding", why, *node)
         case FindingCode.DISK_FULL:
-            summary = f"the disk of {subject} is nearly full"
+            summary = f"the disk on {subject} is nearly full"
             return Description(summary, detail, f"cube node gc {subject}", node[1])
         case (
             FindingCode.TASKS_DOWN

@@ -56,8 +56,8 @@ def leaderless_warning(state: ClusterState, node_id: NodeId) -> str:
     name, lost_after_ms = min(leased)
     more = f" and {len(leased) - 1} more" if len(leased) > 1 else ""
     return (
-        f"{name}{more} will be stopped by a lease after {format_duration(lost_after_ms)} without a leader; "
-        "the states shown here are out of date until a leader is back"
+        f"{name}{more} will stop after {format_duration(lost_after_ms)} without a leader, when the "
+        "lease expires; the states shown here are out of date until a leader is back"
     )
 
 

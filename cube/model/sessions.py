@@ -73,7 +73,7 @@ class ExecOrder(
         if not (self.argv[0] if self.argv else self.attach):
             return "argv is empty: no command specified"
         if any("\0" in argument for argument in (*self.argv, self.term)):
-            return "a command cannot contain a NUL"
+            return "a command cannot contain a NUL character"
         if (
             sum(len(argument.encode(errors="replace")) + 1 for argument in self.argv)
             > ARGV_BYTES_MAX

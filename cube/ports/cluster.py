@@ -86,7 +86,7 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
 def failing(members: Iterable[MemberView]) -> list[str]:
     """Return a warning for each live agent in which a component keeps crashing."""
     return [
-        f"a part of the agent on {member.name} keeps failing: {member.stats.failing}"
+        f"an agent component on {member.name} keeps failing: {member.stats.failing}"
         for member in members
         if member.state == "alive" and member.stats is not None and member.stats.failing
     ]

@@ -141,7 +141,7 @@ async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: Vo
     except DriverFailed as error:
         raise VolumeFailed(FailureCode.IMAGE, error.message) from error
     except TimeoutError:
-        raise VolumeFailed(FailureCode.IMAGE, "the pull took too long") from None
+        raise VolumeFailed(FailureCode.IMAGE, "the pull timed out") from None
 
 
 def find_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:

@@ -270,7 +270,9 @@ class DriverTasks:
         for _, driver in sorted(self._drivers.items()):
             if isinstance(driver, ImageStore):
                 return driver
-        raise DriverFailed("no_driver", "this node has no driver that runs images", transient=False)
+        raise DriverFailed(
+            "no_driver", "this node has no driver that can run images", transient=False
+        )
 
     async def absent(self, needs: Collection[str]) -> list[str]:
         paths = {one for one in needs if one.startswith("/")}

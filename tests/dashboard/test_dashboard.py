@@ -219,7 +219,7 @@ async def test_job_page_explains_autoscaling_and_offers_no_fixed_count(tmp_path:
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/jobs/elastic")
         scaling = page.get_by_label("Autoscaling of web")
-        await expect(scaling).to_contain_text("2 to 5 tasks, aiming at 0.07 cores each")
+        await expect(scaling).to_contain_text("2 to 5 tasks, targeting 0.07 cores each")
         decision = ScaleDecision(
             reason=ScaleReason.AT_MAX,
             before=2,

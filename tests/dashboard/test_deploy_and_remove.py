@@ -65,7 +65,7 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         await show.click()
         losses = plan.get_by_label("What would be lost")
         await expect(losses).to_contain_text("this run removes group web")
-        await expect(losses).to_contain_text("db has volume wiki_data at /data, and would have no")
+        await expect(losses).to_contain_text("db has volume wiki_data at /data, but would have no")
         await expect(deploy).to_be_disabled()
         await page.get_by_label("Replace job wiki anyway").check()
         world.do(c.ScaleJob("wiki", {"web": 2}))

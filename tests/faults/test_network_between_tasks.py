@@ -606,6 +606,6 @@ def test_loopback_port_follows_a_task_that_leaves_its_unchanged_file_behind(
     shop.wait_for("its old host serves it", lambda: page_at(shop, home.number) == "hello")
     shop.wait_for(
         "the write is pointed out",
-        lambda: "data that it wrote to site.index.html" in str(home.try_get("/v1/attention")),
+        lambda: "data it wrote to site.index.html" in str(home.try_get("/v1/attention")),
     )
     shop.cube("stop", "site")

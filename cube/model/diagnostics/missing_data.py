@@ -84,7 +84,7 @@ def missing_data_warnings(state: ClusterState) -> list[str]:
 def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> str:
     node = state.name_of_node(copy.node_id)
     return (
-        f"a task was replaced without the data that it wrote to {copy.name}, which was set aside on "
+        f"a task was replaced, and the data it wrote to {copy.name} was set aside on "
         f"{node} at {format_time(copy.at_ms)}; read it with cube volume export {copy.reference} "
         f"PATH, or delete it with cube volume rm {copy.reference} --node {node}"
     )

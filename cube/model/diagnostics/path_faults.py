@@ -75,7 +75,10 @@ def _narrow_paths(nodes: dict[int, Node], reports: dict[int, PathReport]) -> lis
                 f"large packets are lost between {node.name} and {listed(peers, NAMED_MAX)}, so "
                 f"Cube has lowered the MTU of their tasks' traffic to {mtu}"
             )
-            remedy = f"on {node.name}: repair the path, or set [network] mtu = {mtu} and restart the agent"
+            remedy = (
+                f"on {node.name}: fix the network path, or set [network] mtu = {mtu} and restart "
+                "the agent"
+            )
             faults.append(PathFault(node, summary, remedy))
     return faults
 
@@ -99,25 +102,25 @@ def _fault(node: Node, report: PathReport, peers: list[str]) -> PathFault:
     port = f"{node.facts.mesh.port}/udp"
     match report.firewall:
         case Firewall.FIREWALLD:
-            cause = "firewalld probably blocks them"
+            cause = "firewalld is probably blocking the traffic"
             remedy = f"firewall-cmd --add-port={port} && {firewalld_command(report.interface)}"
         case Firewall.NFTABLES:
-            cause = "an nftables chain with policy drop probably blocks them"
+            cause = "an nftables chain with policy drop is probably blocking the traffic"
             accept = f'"{report.interface}*" accept'
             remedy = (
                 f"add `iifname {accept}` to its input and forward chains, `oifname {accept}` to its "
                 f"forward chain, and open {port} (nft list ruleset)"
             )
         case Firewall.DOCKER_USER if not report.resolver_fails:
-            cause = "a rule in DOCKER-USER probably blocks them"
+            cause = "a rule in DOCKER-USER is probably blocking the traffic"
             remedy = (
                 f"iptables -I DOCKER-USER -i {report.interface}+ -o {report.interface}+ -j RETURN"
             )
         case _ if report.resolver_fails:
-            cause = "a firewall on that host probably blocks them"
+            cause = "a firewall on that host is probably blocking the traffic"
             remedy = "nft list ruleset"
         case _:
-            cause = "a firewall between the hosts probably blocks the tunnel"
+            cause = "a firewall between the hosts is probably blocking the tunnel"
             remedy = f"open {port} in both directions, for example with ufw allow {port}"
     summary = f"tasks on {node.name} cannot {' or '.join(symptoms)}: {cause}"
     return PathFault(node, summary, f"on {node.name}: {remedy}")

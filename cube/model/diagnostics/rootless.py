@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 WITHOUT_ROOT = (
-    "processes have no limits, no ports below 1024 and no accounts of their own;",
-    "containers have no network between hosts",
+    "processes cannot have resource limits, ports below 1024 or separate users;",
+    "containers cannot communicate across hosts",
     "(docs/reference/drivers.md: With and without root)",
 )

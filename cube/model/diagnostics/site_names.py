@@ -25,7 +25,7 @@ _FOLLOW = (
 )
 _REASONS = {
     Obstacle.DRAINED: "is drained",
-    Obstacle.PORT_TAKEN: f"has another program on port {HTTPS_PORT}",
+    Obstacle.PORT_TAKEN: f"has another program listening on port {HTTPS_PORT}",
     Obstacle.ISOLATED: "cannot reach the other nodes' tasks",
     Obstacle.NO_PROXY: "has no healthy proxy",
 }
@@ -175,7 +175,9 @@ def _lone(state: ClusterState, site: SiteReach) -> list[Arrival]:
 
 
 def _explain_dead(arrivals: Sequence[Arrival]) -> str:
-    return f"visitors who are sent to {_named(arrivals)} get no answer until the DNS records change"
+    return (
+        f"visitors who are sent to {_named(arrivals)} get no response until the DNS records change"
+    )
 
 
 def _explain_unfit(arrivals: Sequence[Arrival]) -> str:

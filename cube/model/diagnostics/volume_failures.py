@@ -32,14 +32,14 @@ _TEXTS = {
     FailureCode.INTERRUPTED: ("the agent on {detail} restarted", "{again}"),
     FailureCode.NODE_RETURNED: ("node {detail} came back, so nothing was lost", "cube volume ls"),
     FailureCode.NEEDS_CONSENT: (
-        "more than max_loss could be lost, or an old task could still be running",
+        "data loss could exceed max_loss, or an old task could still be running",
         "{again}",
     ),
     FailureCode.JOB_CHANGED: ("the job changed, and its tasks now use other volumes", "{again}"),
     FailureCode.TARGET_UNFIT: ("{node} {detail}", "cube node show {node}"),
     FailureCode.BATCH_RUNNING: ("{detail} is using the volume and has not finished", "{again}"),
     FailureCode.STALLED: ("{detail} stopped copying while the tasks were stopped", "{again}"),
-    FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
+    FailureCode.NAME_TAKEN: ("{node} already has a volume named {detail}", "cube volume ls"),
     FailureCode.IN_USE: (
         "a container on {node} still mounts volume {detail}",
         "wait until the old task has been removed, then: {again}",
@@ -92,10 +92,10 @@ _TEXTS = {
     ),
     FailureCode.REPOSITORY_FULL: (
         "the repository is full: {detail}",
-        "make room in the repository or raise its quota, then: {again}",
+        "free up space in the repository or raise its quota, then: {again}",
     ),
     FailureCode.WRITE_REFUSED: (
-        "the repository is full or refuses writes: {detail}",
+        "the repository is full or is rejecting writes: {detail}",
         "check its free space and quota, and that the credentials allow writes, then: {again}",
     ),
     FailureCode.REPOSITORY_GONE: (
@@ -126,13 +126,14 @@ _TEXTS = {
         "interval",
     ),
     FailureCode.OTHER_DATABASE: (
-        "the server is running a new database, as a new major version would, and the standby "
-        "still has the earlier one",
-        "go back to the earlier image or PGDATA; to discard that copy, turn standby off and on",
+        "the server is running a new database (as happens with a new major version), but the "
+        "standby still has the previous one",
+        "go back to the previous image or PGDATA; to discard the standby's copy, turn standby off "
+        "and on again",
     ),
     FailureCode.REPLICATION: ("PostgreSQL's replication failed: {detail}", "{again}"),
     FailureCode.NOT_STARTING: (
-        "the standby's server on {node} does not start: {detail}",
+        "the standby's server on {node} fails to start: {detail}",
         "Cube keeps retrying; find the standby's task with cube ps, and check its log",
     ),
     FailureCode.NOT_ARCHIVED: (
@@ -209,7 +210,7 @@ def describe_export_failure(failure: VolumeFailure, name: str, node: str) -> tup
 
 def describe_round_failure(failure: VolumeFailure, name: str, node: str) -> tuple[str, str]:
     """Return why a round of the standby on `node` failed, and what to do about it."""
-    values = {"name": name, "node": node, "again": "wait for the next round"}
+    values = {"name": name, "node": node, "again": "wait for the next standby update"}
     why, hint = _ROUND_TEXTS.get(failure.code) or _TEXTS[failure.code]
     values["detail"] = _detail(failure)
     return why.format_map(values), " ".join(hint.partition("\n")[0].format_map(values).split())
@@ -223,7 +224,7 @@ def volumes_named(names: tuple[str, ...]) -> str:
 def describe_set_aside(copy: SetAsideView) -> tuple[str, str]:
     """Return the error and the hint for a command that was given set-aside data as its volume."""
     return (
-        f"{copy.reference} is old data of volume {copy.volume}, "
+        f"{copy.reference} is old data from volume {copy.volume}, "
         f"which an earlier {copy.replaced_by} set aside on {copy.node_name}",
         f"{copy.open_command}    (copies it into a new volume)\n"
         f"cube volume undo {copy.reference}@{copy.node_name}    (makes it current again)",

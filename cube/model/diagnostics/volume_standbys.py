@@ -12,6 +12,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
+from cube.model.diagnostics.wording import reworded
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
@@ -224,7 +225,7 @@ def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
     """Say how the data on an absent home can still be used."""
     node = state.nodes.get(node_id)
     if node is None:
-        return f"if the host of {name} joins again, cube volume recover loses nothing"
+        return f"if {name}'s host rejoins, run cube volume recover and no data will be lost"
     if node.status_reason == LEFT_BEHIND:
         return f"{name} belongs to the old cluster, so remove it with cube node rm {name}"
     return f"if {absent_part(state, node_id, name) or name} comes back first, nothing is lost"
@@ -245,8 +246,8 @@ def describe_problem(state: ClusterState, watched: WatchedSet, now_ms: int) -> s
         )
     if standby is None:
         return (
-            f"only the host of {watched.home} can run its tasks; add a node or make room "
-            'on one, or set standby to "off" for the volume (under x-cube in a compose file)'
+            f"its tasks can run only on {watched.home}'s host; add a node, free up resources "
+            'on another node, or set standby to "off" for the volume (under x-cube in a compose file)'
         )
     if standby.stream is not None:
         cause, hint = stream_cause(state, standby)
@@ -310,9 +311,9 @@ def describe_salvage(state: ClusterState, standby: Standby | None) -> str:
         return ""
     names = [engine_name(name, standby.salvage_id) for name in standby.names]
     return (
-        f"the standby's good copy was deleted, but {state.name_of_node(standby.target)} may still "
-        f"have another in Docker, as {listed(names, NAMES_SHOWN_MAX)}; that one may be "
-        "inconsistent, so Cube does not start it "
+        f"the standby's last complete copy was deleted; {state.name_of_node(standby.target)} may still "
+        f"have a second copy in Docker ({listed(names, NAMES_SHOWN_MAX)}), but Cube will not "
+        "use it because it may be inconsistent "
         "(docs/guides/recover-data.md#if-the-standbys-copy-was-deleted)"
     )
 
@@ -360,5 +361,5 @@ def describe_failover(failover: Failover) -> str:
     how = " automatically" if failover.is_automatic else ""
     return (
         f"{volumes_named(failover.names)} failed over{how} from {failover.source_name} to "
-        f"{failover.target_name}: {describe_loss(failover)}"
+        f"{failover.target_name}: {reworded(describe_loss(failover))}"
     )

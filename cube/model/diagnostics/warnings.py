@@ -25,7 +25,7 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
         "update.order",
         lambda g: g.update.order is UpdateOrder.START_FIRST and g.forbids_overlap,
         "updates stop the old task first: with a fixed host port, a volume, another group's network or "
-        "at_most_one, two tasks of a slot cannot run side by side",
+        "at_most_one, the old and new tasks cannot run at the same time",
     ),
 )
 
@@ -153,9 +153,10 @@ def _on_one_node(spec: JobSpec) -> list[str]:
         shared = list(shared_by(group))
         if shared and group.count > 1 and not spec.is_everywhere(group):
             volumes = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
+            tasks = "both tasks" if group.count == 2 else f"all {group.count} tasks"
             messages.append(
-                f"groups.{name}.mounts: all {group.count} tasks run on the one node that has the shared "
-                f"{volumes}, so all of them stop when that node fails"
+                f"groups.{name}.mounts: {tasks} run on the node that has the shared {volumes}, "
+                "so they will stop together if that node fails"
             )
     return messages
 

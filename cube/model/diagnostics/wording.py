@@ -23,7 +23,7 @@ _REWORDED = (
     (r"rollback of version (\d+)", r"rollback of v\1"),
     (
         r"looks down, and so do too many others at once: its tasks are not replaced",
-        "not responding, like too many other nodes; its tasks are not replaced",
+        "not responding; too many nodes appear to be down at once, so its tasks are not replaced",
     ),
     (r"it was down, and its tasks run", "it was down, but its tasks are still running"),
     (
@@ -32,7 +32,10 @@ _REWORDED = (
     ),
     (r"(\S+) has ended: it is not restarted", r"\1 has finished and cannot be restarted"),
     (r"(\S+) is being stopped: it is not restarted", r"\1 is stopping and cannot be restarted"),
-    (r"the deployment of (\S+) version (\d+) is (\S+), it is over", r"\1.v\2 is already over (\3)"),
+    (
+        r"the deployment of (\S+) version (\d+) is (\S+), it is over",
+        r"\1.v\2 has already ended (\3)",
+    ),
     (
         r"the deployment of (\S+) version (\d+) has no canaries to promote",
         r"\1.v\2 has no canaries",
@@ -119,6 +122,11 @@ _REWORDED = (
         r"\1; \2 earlier \3 not logged individually",
     ),
     (r"(.*; )?(\d+ more writes?) only counted(, by .*)?", r"\1\2 not logged individually\3"),
+    (r"(\d+ of \d+ canaries) of (\S+) are healthy", r"only \1 in group \2 are healthy"),
+    (
+        r"(\S+) is a one-off command, which runs once",
+        r"\1 is a one-off command and cannot be restarted",
+    ),
     # Nodes and the cluster
     (r"(the cluster|\S+) has (\d+ [a-z ]+), its limit", r"\1 has reached the limit of \2"),
     (r"this is cluster (\S+) already", r"cluster \1 is already initialized"),
@@ -185,6 +193,11 @@ _REWORDED = (
     (r"(\S+) is not among the names owned in (\S+)", r"\1 is not owned by application \2"),
     (r"(\S+) is not among the names granted in (\S+)", r"\1 is not granted to application \2"),
     (r"(.*): allow takes one of (.*)", r"\1: allow must be one of \2"),
+    (
+        r"(the cluster's CA is being replaced); nodes can join once all others know the new one",
+        r"\1; new nodes can join once all existing nodes trust the new CA",
+    ),
+    (r"(this gossip key is in use); use another one first", r"\1; switch to a different key first"),
     # Secrets, configs, certificates and images
     (r"(there is no [^;]+); (`[^`]+`) makes it", r"\1; create it with \2"),
     (
@@ -208,6 +221,11 @@ _REWORDED = (
     (r"(\S+) is part of (\S+); remove that", r"\1 is part of \2; remove that image instead"),
     (r"at least one image stays", "at least one image must be kept"),
     (r"invalid name of a repository", "invalid repository name"),
+    (r"not among the newest (\d+)", r"only the newest \1 images are kept"),
+    (
+        r"the images of the cluster would have more than (\d+) blobs",
+        r"the cluster's images would exceed the limit of \1 blobs",
+    ),
     # Volumes
     (
         r"(volumes\..*); raise it, or give the volume a shorter standby",
@@ -236,6 +254,32 @@ _REWORDED = (
     (
         r"(\S+) may still run on (\S+), where it stops by itself within (.*)",
         r"\1 may still be running on \2; it will stop automatically within \3",
+    ),
+    (
+        r"(\d+) ((?:volume operations|backups|failovers)(?: of its job or application)? "
+        r"are running(?: on its node)?)",
+        r"too many \2 (the limit is \1)",
+    ),
+    (
+        r"(\d+) ((?:restored )?volumes) belong to no job",
+        r"too many \2 are not used by any job (the limit is \1)",
+    ),
+    (r"(node \S+) has another volume (\S+)", r"\1 already has a different volume named \2"),
+    (r"a volume is named twice", "a volume is listed more than once"),
+    (
+        r"a group that runs on every node mounts (volume \S+)",
+        r"\1 is mounted by a group that runs on every node",
+    ),
+    (
+        r"(volume_standby: .*) needs a standby at least every (\S+), its max_loss; .*",
+        r"\1 has max_loss set, so it needs a standby interval of \2 or less; set standby on that "
+        r"volume first, or remove its max_loss",
+    ),
+    (
+        r"(writes after [^;]+ were abandoned); the last contact was by ([^,]+), but no lease is "
+        r"known to have stopped the old tasks, so they may have written for longer; (\S+) may .*",
+        r"\1, but \3 may still have them; contact was lost by \2, and the old tasks may have kept "
+        r"writing after that",
     ),
     # Malformed commands
     (

@@ -172,7 +172,7 @@ def _deduplicate(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
             raise ValueError(f"invalid size of {descriptor.digest}: {descriptor.size}")
         if by_digest.setdefault(descriptor.digest, descriptor).size != descriptor.size:
             raise ValueError(
-                f"{descriptor.digest} has two sizes: "
+                f"{descriptor.digest} has conflicting sizes: "
                 f"{by_digest[descriptor.digest].size} and {descriptor.size}"
             )
     if len(by_digest) > BLOBS_MAX:

@@ -12,7 +12,7 @@ from cube.model.units import whole_number
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 NAME = re.compile(rf"({_LABEL}\.)?{_LABEL}\.{_LABEL}")  # [JOB.]GROUP.PORT
-NAME_ACCEPTED = 'write "GROUP.PORT", or "JOB.GROUP.PORT" for a port of another job'
+NAME_ACCEPTED = 'use "GROUP.PORT", or "JOB.GROUP.PORT" for a port of another job'
 
 
 class NoAddress(msgspec.Struct, frozen=True):

@@ -78,7 +78,7 @@ def abandoned_data(
             ]
         elif all(mount.source != volume for mount in group.mounts):
             hint = "" if group.disposable else "; to keep it, mount that volume at the same path"
-            found.append(f"{keeps}, and would start without that data{hint}")
+            found.append(f"{keeps}, but would start without that data{hint}")
     return found
 
 

@@ -102,8 +102,8 @@ def address_error(address: str) -> str:
         return "must be rclone:REMOTE:PATH, with only letters and digits in REMOTE"
     if "@" in address or "?" in address:
         return (
-            "must not contain a login, because viewers can read the settings; "
-            f"put it in the secret {CREDENTIALS_SECRET}"
+            "must not contain credentials, because viewers can read the settings; "
+            f"put them in the secret {CREDENTIALS_SECRET}"
         )
     if backend == "rest" and not _REST.fullmatch(address):
         return "must begin with rest:https:// or rest:http://"

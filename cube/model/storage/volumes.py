@@ -177,7 +177,7 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 continue
             if _loses_data(before, after, mounts):
                 changes.append(
-                    f"{name} has {_storage(before)} at {before.target}, and would have {_storage(after)}"
+                    f"{name} has {_storage(before)} at {before.target}, but would have {_storage(after)}"
                 )
             if _holds_data(before):
                 changes += [

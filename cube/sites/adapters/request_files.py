@@ -84,7 +84,7 @@ class RequestFiles:
     def append(self, job_id: JobId, requests: Sequence[SiteRequest]) -> None:
         with self._reporting():
             if shutil.disk_usage(self._directory.parent).free < FREE_BYTES_MIN:
-                raise Unavailable(f"the disk of {self._directory} is almost full")
+                raise Unavailable(f"the disk that holds {self._directory} is almost full")
             log = self._logs().setdefault(job_id, _Log())
             data = _ENCODER.encode_lines(_in_order(requests, log))
             self._make_room(len(data))

@@ -25,7 +25,7 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
     if certificate is not None and secret is not None and certificate.until_ms > now_ms:
         problem = "ingress_acme is off" if is_off else _problem(certificate, now_ms)
         renewal = f"; not renewed: {problem}" if problem else ""
-        stolen = "; its key may be stolen" if secret.newest.is_exposed else ""
+        stolen = "; its key may have been stolen" if secret.newest.is_exposed else ""
         text = f"valid until {_date(certificate.until_ms)}{stolen}{renewal}"
         return SiteView(name, "valid", text, problem)
     if is_off:

@@ -13,7 +13,7 @@ NAMED_MAX = 5
 _REASONS = {
     Hindrance.OTHER_LAN: "it is not a host address of any connected LAN",
     Hindrance.OWN: "it is one of the host's own addresses",
-    Hindrance.NOT_ROOT: "the agent is not root",
+    Hindrance.NOT_ROOT: "the agent is not running as root",
     Hindrance.IN_USE: "another machine ({}) is already using it",
     Hindrance.FAILED: "{}",
 }

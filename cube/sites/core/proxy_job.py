@@ -176,8 +176,8 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
 
 
 _UNREACHABLE = (
-    "not served: the nodes have loopback addresses and no network between tasks, so no proxy would "
-    "reach the group"
+    "not served: the nodes have loopback addresses and no network between tasks, so the proxy "
+    "cannot reach the group"
 )
 
 

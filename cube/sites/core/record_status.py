@@ -73,7 +73,7 @@ def _problem(state: ClusterState, known: DnsName) -> str:
     if known.failure is not None:
         return str(known.failure)
     if not known.foreign and not any(map(public_addresses, state.nodes.values())):
-        return "no node has an IP address for it, because --public is a host name"
+        return "no node has an IP address to put in the records, because --public is a host name"
     if not known.foreign and known.ttl_s > (ttl_s := state.settings.ingress.dns.ttl_s):
         return (
             f"the TTL is {known.ttl_s} s instead of {ttl_s} s, which delays a failover; "

@@ -557,7 +557,9 @@ async def _attach_socket(
         found = await loop.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
         family, _, _, _, address = found[0]
     else:
-        raise ValueError("moving a volume needs an engine on a Unix socket")
+        raise ValueError(
+            "moving a volume requires a container engine that listens on a Unix socket"
+        )
     streams = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
     streams.setblocking(False)
     await loop.sock_connect(streams, address)

@@ -35,7 +35,7 @@ class SocketProber:
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
         url = _url(address, port, path)
         if url is None:
-            return Probed(False, f"{path!r} is not a path")
+            return Probed(False, f"{path!r} is not a valid path")
         try:
             async with (
                 asyncio.timeout(timeout_ms / 1000),

@@ -38,6 +38,6 @@ async def test_status_shows_the_holder_or_why_there_is_none() -> None:
         api.world.do(c.RegisterNode(mesh_facts("n1", floating=report)))
         out = (await cube(api, "status"))[1]
         assert f"Floating address {ADDRESS} on no node" in out
-        assert "on n1, the agent is not root" in out
+        assert "on n1, the agent is not running as root" in out
         api.world.do(LeaseAddress(ADDRESS, NodeId("id-n1"), 4_500, 0))
         assert f"Floating address {ADDRESS} on n1" in (await cube(api, "status"))[1]

@@ -104,7 +104,7 @@ def test_every_blocker_has_a_text() -> None:
 
 def test_status_names_the_cause_of_each_standby_problem() -> None:
     world = shop()
-    assert "only the host of n2 can run its tasks" in warning(world)
+    assert "its tasks can run only on n2's host" in warning(world)
     id_ = assign_standby(world, "n2", "n1").id
     assert warning(world, 180_000) == ""
     assert "there is no copy yet" in warning(world, 180_001)

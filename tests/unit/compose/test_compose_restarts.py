@@ -45,4 +45,4 @@ def test_replicas_that_share_a_volume_get_a_warning(replicas: int, count: int) -
     mounts = {"image": "x", "volumes": ["media:/media"]}
     services = {"web": {**mounts, "deploy": {"replicas": replicas}}, "nginx": mounts}
     spec = composed({"services": services, "volumes": {"media": None}}).spec
-    assert sum("tasks run on the one node" in text for text in warnings(spec)) == count
+    assert sum("tasks run on the node that has" in text for text in warnings(spec)) == count

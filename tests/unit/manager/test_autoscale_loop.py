@@ -47,7 +47,7 @@ async def test_scaling_adds_no_version_replaces_no_task_and_is_explained() -> No
     assert (len(cluster.job.versions), len(cluster.job.deployments)) == (1, 1)
     assert first < {task.id for task in cluster.live("web").values()}
     (view,) = scaling_views(cluster.job)
-    assert view.summary == "2 to 10 tasks, aiming at 0.5 cores each (50% of the 1 reserved)"
+    assert view.summary == "2 to 10 tasks, targeting 0.5 cores each (50% of the 1 reserved)"
     assert [decision.message for decision in view.decisions] == [
         "scaled from 2 to 6 tasks: CPU at 145% (target 50%)",
         "kept 6 tasks: CPU at 48% (target 50%)",

@@ -75,7 +75,7 @@ def test_job_explanation_mentions_a_failing_leader_loop() -> None:
     machine.submit(job("web"))
     members = [member("n1", "leader loop: file too short"), member("n2", "")]
     [explanation] = explain_leader(machine.state, members, "n1:7701", "web")
-    sentence = "a part of the agent on n1 keeps failing: leader loop: file too short"
+    sentence = "an agent component on n1 keeps failing: leader loop: file too short"
     assert (explanation.kind, explanation.summary.endswith(sentence)) == (
         ExplanationKind.FAILING,
         True,

@@ -38,8 +38,8 @@ def test_address_of_a_repository_is_accepted(address: str) -> None:
 @pytest.mark.parametrize(
     ("address", "problem"),
     [
-        ("rest:https://ann:hunter2@host/", "must not contain a login"),
-        ("s3:https://host/bucket?signature=hunter2", "must not contain a login"),
+        ("rest:https://ann:hunter2@host/", "must not contain credentials"),
+        ("s3:https://host/bucket?signature=hunter2", "must not contain credentials"),
         ("rclone::sftp,ssh=hunter2:", "must be rclone:REMOTE:PATH"),
         ("rclone:box,ssh=hunter2:", "must be rclone:REMOTE:PATH"),
         ("sftp://ann:hunter2@host/dir", "without a password"),

@@ -96,7 +96,7 @@ def test_manifest_subject_artifact_type_and_annotations_are_parsed() -> None:
         (image(manifests=[]), OCI_IMAGE, "must not have a list of manifests"),
         ({"manifests": [], "layers": []}, OCI_INDEX, "must not have a config or layers"),
         ({"layers": []}, OCI_IMAGE, "needs a config"),
-        (image(layers=[part("b"), part("b", 2)]), OCI_IMAGE, "has two sizes: 1 and 2"),
+        (image(layers=[part("b"), part("b", 2)]), OCI_IMAGE, "has conflicting sizes: 1 and 2"),
         (image(layers=[part("b", -1)]), OCI_IMAGE, "invalid size"),
         (image(layers=[part("b", 1 << 62)]), OCI_IMAGE, "invalid size"),
         (image(config=part("A")), OCI_IMAGE, "expected sha256: and 64 hex digits"),

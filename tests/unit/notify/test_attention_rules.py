@@ -82,7 +82,7 @@ def test_full_disk_is_reported() -> None:
     facts = cluster.state.nodes[cluster.node("n2")].facts
     short = DriverInfo(name="docker", healthy=False, reason="full", attributes={"disk": "short"})
     cluster.do(c.RegisterNode(replace(facts, drivers={**facts.drivers, "docker": short})))
-    assert said(cluster.state) == [("the disk of n2 is nearly full", "cube node gc n2")]
+    assert said(cluster.state) == [("the disk on n2 is nearly full", "cube node gc n2")]
 
 
 def test_missing_data_is_reported_as_in_cube_status_and_no_backup_is_suggested() -> None:

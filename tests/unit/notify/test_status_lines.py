@@ -168,12 +168,12 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: this takes down web"),
     CODE.NODE_SILENT: (lambda: marked(NodeStatus.SUSPECT), "web", "n2 is not responding"),
     CODE.FAILOVER_POSSIBLE: (
-        lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node of volume data is gone",
+        lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node with volume data is gone",
     ),
     CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
     CODE.SITE_DOWN: (
         lambda: pointed_at_n2(lambda world: world.down("n2")), "web",
-        "a.org points to a node that is down: visitors who are sent to n2 (192.0.2.2) get no answer",
+        "a.org points to a node that is down: visitors who are sent to n2 (192.0.2.2) get no response",
     ),
     CODE.SITE_AT_RISK: (
         lambda: pointed_at_n2(lambda world: world.do(c.SetDrain(world.node("n2"), 60_000))), "web",
@@ -181,7 +181,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     ),
     CODE.SITE_ON_ONE_NODE: (pointed_at_n2, "web", "a.org points to only one node"),
     CODE.ENGINE_DOWN: (with_driver, "web", "n2 cannot run tasks: it broke; this affects web"),
-    CODE.DISK_FULL: (lambda: with_driver(disk="short"), "web", "the disk of n2 is nearly full"),
+    CODE.DISK_FULL: (lambda: with_driver(disk="short"), "web", "the disk on n2 is nearly full"),
     CODE.TASKS_DOWN: (
         lambda: reported("starting", 2), "web", "web.g.0 is not serving: starting on n2",
     ),

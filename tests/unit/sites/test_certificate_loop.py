@@ -234,7 +234,7 @@ async def test_compromised_certificate_is_served_until_replaced_and_then_revoked
     cluster.authority.is_away = True
     await leader.step()
     assert cluster.kept(f"cert/{SHOP}") == old
-    assert "may be stolen" in site_view(cluster.state, SHOP, cluster.now_ms).certificate
+    assert "may have been stolen" in site_view(cluster.state, SHOP, cluster.now_ms).certificate
     cluster.authority.is_away = False
     await cluster.leader().step()
     assert cluster.kept(f"cert/{SHOP}") not in (None, old)

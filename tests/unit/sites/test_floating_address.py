@@ -342,7 +342,7 @@ async def test_drained_holder_keeps_the_address_if_no_other_node_can_hold_it() -
     assert await cluster.watch(30) == [("n3", 0)]
     assert cluster.problems() == [
         f"only n3 can hold the floating address {ADDRESS}: on n1, it is not a host address of any "
-        "connected LAN; on n2, the agent is not root"
+        "connected LAN; on n2, the agent is not running as root"
     ]
     cluster.set_status("n3", NodeStatus.DOWN)
     assert [one.is_outage for one in address_findings(cluster.log.state)] == [True]

@@ -485,7 +485,7 @@ async def test_reports_count_on_the_records_following_unless_they_cannot() -> No
     assert "takes effect within the TTL" in next(site_findings(world.state)).detail
     world.dns.failure = DOWN
     await world.run_for(2)
-    assert "get no answer" in next(site_findings(world.state)).detail
+    assert "get no response" in next(site_findings(world.state)).detail
     assert if_n2_dies() == ["some visitors are still sent to n2"]
 
 

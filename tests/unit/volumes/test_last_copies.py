@@ -74,7 +74,7 @@ async def test_shutdown_waits_while_a_last_copy_can_come_and_fails_over_only_wit
 
 def test_node_without_a_leader_names_the_tasks_that_its_lease_stops() -> None:
     host = Host()
-    assert "db.g.0 will be stopped by a lease after 30s" in leaderless_warning(
+    assert "db.g.0 will stop after 30s without a leader" in leaderless_warning(
         host.state, host.node("a")
     )
     assert leaderless_warning(host.state, host.node("b")) == ""

@@ -100,7 +100,7 @@ async def test_http_check_sends_no_request_for_an_unsafe_path(
     async with server(responds_with(status(200), received)) as port:
         probed = await prober.http(HOST, port, path, 1000)
     assert not probed.is_healthy
-    assert "is not a path" in probed.message
+    assert "is not a valid path" in probed.message
     assert received == []
 
 

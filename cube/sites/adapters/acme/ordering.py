@@ -89,7 +89,7 @@ def _handle_request(order: Request) -> ProcessMessage:
     except _RecordMissingError as error:
         return Disturbed(str(error))
     except errors.ValidationError as error:
-        return Refused(_why_invalid(error.failed_authzrs) or "the authority rejected the name")
+        return Refused(_why_invalid(error.failed_authzrs) or "the CA rejected the name")
     except errors.IssuanceError as error:
         return _classify_error(error.error)
     except messages.Error as error:

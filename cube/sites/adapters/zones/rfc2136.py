@@ -35,7 +35,7 @@ _ERRORS = {
 }
 _TSIG_ERRORS = {
     dns.tsig.PeerBadKey: "unknown key_name or key_algorithm",
-    dns.tsig.PeerBadTime: "the clocks differ",
+    dns.tsig.PeerBadTime: "the node's and the DNS server's clocks are out of sync",
 }
 
 
