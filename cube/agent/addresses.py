@@ -166,7 +166,7 @@ def resolve_addresses(config: Config, saved: SavedAddresses, host: Host) -> Conf
     if public and is_loopback(advertise) and not is_loopback(public):
         raise _config_error(
             "--public",
-            f"this node's address is {advertise}, so it cannot be reached at {public}",
+            f"this node advertises the loopback address {advertise}, so it cannot be reached at {public}",
             f"add --advertise {host.address() or 'ADDRESS'}",
         )
     ips = host.resolve(advertise)
@@ -291,7 +291,7 @@ class _Peers:
             raise _config_error(
                 "--join",
                 problem,
-                "add --advertise ADDRESS, with an address at which the other nodes can reach this host",
+                "add --advertise ADDRESS, using an address that the other nodes can reach",
             )
         return ""
 

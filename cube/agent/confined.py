@@ -15,4 +15,4 @@ def why_no_processes(env: Mapping[str, str]) -> str:
     """
     if not env.get(CONFINED):
         return ""
-    return f"the agent's service is confined to containers; run `{HINT}` again to allow processes"
+    return f"the agent's service is restricted to running containers; run `{HINT}` again to allow processes"

@@ -176,7 +176,7 @@ def process_driver_notice(config: Config, *, is_root: bool) -> str:
     account_note = (
         "each under its own account" if is_root else f"under the agent's own account: {risk}"
     )
-    return f"off; {SWITCH} runs them, {account_note}"
+    return f"off; set {SWITCH} to run them, {account_note}"
 
 
 def _docker_settings(config: Config) -> DockerSettings:

@@ -227,6 +227,6 @@ def _read_shared_secret(path: str) -> bytes | None:
             f"{path} has {len(data)} characters; a secret must have {SHARED_SECRET_CHARS_MIN} to "
             f"{SHARED_SECRET_CHARS_MAX}"
         )
-        hint = "create a secret with `cube cluster new-secret`, and use it on all hosts"
+        hint = "create a secret with `cube cluster new-secret`, and copy it to all hosts"
         raise BadConfig([ConfigError("cluster.secret_file", problem, hint)])
     return data

@@ -97,7 +97,7 @@ class ApiServer:
                 return
             raise Unavailable(
                 f"cannot listen on {join_address(address, port)} for HTTP: {error.strerror}; "
-                "another agent may be running there: choose another --http port"
+                "another agent may be using this port, so choose another --http port"
             ) from error
         if not is_loopback(address) and not is_unspecified(address):
             # Also listen on loopback for local clients. If several agents on a host use the same

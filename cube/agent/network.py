@@ -173,7 +173,7 @@ class NodeNetworking:
         conflict = await asyncio.to_thread(ranges.is_taken, known, *self._interface_and_upstreams())
         if not conflict:
             return mesh
-        reason = f"this host has {conflict}, which is in the cluster's range {known}"
+        reason = f"the cluster's range {known} overlaps {conflict} on this host"
         return Mesh(MeshKind.NONE, reason=reason)
 
     @property

@@ -204,4 +204,6 @@ class PeerRequestHandler:
         try:
             self._take_key(key)
         except BadPacket as error:
-            raise Unavailable(f"not the cluster key that was announced: {error}") from None
+            raise Unavailable(
+                f"the cluster key does not match the announced key: {error}"
+            ) from None

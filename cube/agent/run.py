@@ -80,7 +80,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     if foreign := _foreign_directories(Path(config.node.data_dir)):
         print_fatal_error(
             f"{config.node.data_dir} is not a node's data directory, but contains {', '.join(foreign)}",
-            "the agent uses directories with these names, and deletes files in them",
+            "the agent uses directories with these names and would delete files in them",
             "set --data-dir to an empty or new directory",
         )
         return EXIT_USAGE
@@ -92,7 +92,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     for where, flag, why in taken:
         print_fatal_error(
             f"cannot listen on {where}: {why}",
-            hint=f"choose another --{flag} port, or stop the agent that is using this one",
+            hint=f"choose another --{flag} port, or stop the agent that is using this port",
         )
     if taken:
         return EXIT_FAILED

@@ -228,7 +228,7 @@ class NodeTrust:
         """
         key = self._disk.read(KEY)
         if key is None:
-            raise Unavailable(f"there is no {KEY} in the data directory")
+            raise Unavailable(f"{KEY} is missing from the data directory")
         identity = CertificateIdentity(self.cluster_id(), NodeRole.NODE, self._node_id)
         request = self.certificates.make_request(key.decode("ascii", "replace"))
         answer = self.enrolment.renew(identity, request, self.names)

@@ -49,11 +49,9 @@ def _annotation(service: ServiceView, answer: AnswerView) -> str:
         return f"no healthy task; see cube why {service.job}"
     if answer.is_local and answer.is_everywhere:
         exceptions = f" except {', '.join(answer.missing)}" if answer.missing else ""
-        return f"only for programs on the nodes{exceptions}"
+        return f"reachable only from the nodes{exceptions}"
     if answer.is_local:
         return (
-            f"only for programs on {answer.node}"
-            if answer.node
-            else "only for programs on that host"
+            f"reachable only from {answer.node}" if answer.node else "reachable only from that host"
         )
     return f"only on {answer.node}" if answer.node else ""

@@ -105,7 +105,7 @@ def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
         if volume.standby is not None and volume.is_standby_newest
     ]
     hints += [
-        f"{volume.name} has a backup from at most {age(volume.backup.at)} ago; "
+        f"{volume.name} has a backup that is at most {age(volume.backup.at)} old; "
         f"to use it: cube volume restore {volume.name}@{volume.node_name}"
         for volume in volumes
         if volume.backup is not None

@@ -247,7 +247,7 @@ def _write_global_options(formatter: click.HelpFormatter) -> None:
     """
     names = " ".join(names[0] for names, values in GLOBAL_OPTIONS if "is_flag" not in values)
     formatter.write_paragraph()
-    formatter.write_text(f"Also (see cube --help): {names}")
+    formatter.write_text(f"Global options (see cube --help): {names}")
 
 
 def _take_global_options(ctx: click.Context) -> Settings:
@@ -381,7 +381,9 @@ class Count(click.ParamType):  # type: ignore[type-arg]
         number = value if isinstance(value, int) else whole_number(str(value), DIGITS_MAX)
         if number is None or number < self.least or (self.most is not None and number > self.most):
             bounds = (
-                f"{self.least} or more" if self.most is None else f"{self.least} to {self.most}"
+                f"of at least {self.least}"
+                if self.most is None
+                else f"from {self.least} to {self.most}"
             )
-            self.fail(f"must be a number, {bounds}, not {value}", param, ctx)
+            self.fail(f"must be a number {bounds}, not {value}", param, ctx)
         return number

@@ -149,7 +149,9 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
         return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:
-        why += "\nwith an API token or a CA, nothing is sent unencrypted unless the address starts with http://"
+        why += (
+            "\nwith an API token or a CA, HTTPS is required unless the address starts with http://"
+        )
     hint = _hint(error, has_address=has_address)
     return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
 
@@ -166,7 +168,7 @@ def _ssh_hint(url: str, cause: str) -> str:
         SSH_NO_AGENT: f"{ssh} systemctl status cube\n{other_port}",
         NO_HTTPS: f"{other_port}; agents with --insecure cannot be reached through ssh",
         UNKNOWN_CA: f"cube login {url}    saves the address, the CA and a token",
-    }.get(cause, f"{ssh}    checks the connection, and asks about an unknown host key")
+    }.get(cause, f"{ssh}    tests the connection and lets you accept an unknown host key")
 
 
 def is_service_here() -> bool:
@@ -178,7 +180,7 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
     first = parse_address(error.causes[0][0])
     if error.unencrypted:
         plain = ",".join(error.unencrypted).replace("https://", "http://")
-        return f"cube --addr {plain} …    for agents with --insecure, such as those of cube dev"
+        return f"cube --addr {plain} …    for agents with --insecure, such as those started by cube dev"
     causes = {cause for _, cause in error.causes}
     if RAFT in causes:
         return f"{first.host}:{PORT_DEFAULT}    the default API port (set by --http)"

@@ -82,16 +82,14 @@ def _new_context(
             raise
         raise CommandError(
             FORBIDDEN,
-            "unknown API token for this cluster",
+            "the API token is not valid for this cluster",
             problem.detail,
             "cube token create    creates one; run it on a cluster node",
         ) from None
     chosen = name or _choose_name(contexts, status.cluster_name, status.cluster_id, addresses[0])
     known = contexts.get(chosen)
     if known is not None and known.cluster_id != status.cluster_id:
-        loss = (
-            f"it belongs to another cluster, at {known.addresses[0]}, whose token would be deleted"
-        )
+        loss = f"it belongs to another cluster ({known.addresses[0]}), and its saved token would be deleted"
         hint = "a different --context name, or the same command with --yes"
         confirm(f"replace context {chosen}", [loss], yes=yes, hint=hint)
         known = None

@@ -137,7 +137,7 @@ def log_in_over_ssh(
             FORBIDDEN,
             f"cannot create an API token as {first}",
             f"this account can neither read {data_dir} nor run sudo without a password",
-            f"cube login {first.url}    asks for a token",
+            f"cube login {first.url}    prompts for a token",
         )
     return save_context(contexts, addresses, ca_pem or offered_ca, token, name, yes=yes)
 
@@ -209,5 +209,5 @@ def _create_token(destination: Destination, find_data: str) -> _Token:
             FAILED,
             f"cannot create an API token on {destination}",
             done.stderr,
-            f"cube login {destination.url} --token-file -    asks for a token that you already have",
+            f"cube login {destination.url} --token-file -    prompts for an existing token",
         ) from None

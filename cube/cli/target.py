@@ -121,7 +121,7 @@ def remember(contexts: Contexts, target: Target, client: Client) -> None:
     answered = _host_and_port(str(client.address))
     if not target.origin:
         if answered != _host_and_port(target.addresses[0]):
-            note(f"this machine's agent is not available; {join_address(*answered)} answered")
+            note(f"this machine's agent is not available; using {join_address(*answered)} instead")
         context = contexts.here() or LOCAL_CONTEXT
     else:
         for address in target.addresses:

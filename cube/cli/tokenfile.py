@@ -32,7 +32,7 @@ def read_token(path: str, kind: str) -> str:
         raise CommandError(USAGE, f"cannot read {path}: {error.strerror or error}") from None
     token = line.removeprefix(BOM_UTF8).decode("ascii", "replace").strip()
     if not token:
-        raise CommandError(USAGE, f"there is no {kind} in {'the input' if path == '-' else path}")
+        raise CommandError(USAGE, f"no {kind} found in {'the input' if path == '-' else path}")
     return token
 
 

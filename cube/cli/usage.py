@@ -46,7 +46,7 @@ def _unknown_option(
     found = suggest_option(error.option_name, known)
     if found is None:
         return error.format_message(), help_command
-    hint = found or f"leave it out: `{ctx.command_path}` does not need it"
+    hint = found or f"remove it: `{ctx.command_path}` does not need it"
     return f"unknown option {error.option_name}", hint
 
 

@@ -100,7 +100,9 @@ class _Race:
                 self._failures[number] = error
                 return
             except UnicodeError:
-                self._failures[number] = OSError(errno.EINVAL, f"{host[:80]!r} is not a host name")
+                self._failures[number] = OSError(
+                    errno.EINVAL, f"{host[:80]!r} is not a valid host name"
+                )
                 return
             self._targets = [(number, target) for target in resolved]
         number, (family, kind, protocol, _, address) = self._targets.pop(0)

@@ -121,7 +121,9 @@ def parse_destination(text: str) -> Destination:
         api_host, api_port = split_address(api if ":" in api else f"{API_DEFAULT[0]}:{api}")
         return Destination(user, host, port, (_checked_host(api_host), api_port))
     except ValueError:
-        raise ValueError(f"{text!r} is not an ssh address; write USER@HOST[:PORT]") from None
+        raise ValueError(
+            f"{text!r} is not a valid ssh address; expected USER@HOST[:PORT]"
+        ) from None
 
 
 def _host_and_port(place: str) -> tuple[str, int]:

@@ -111,7 +111,9 @@ def parse_address(text: str) -> Address:
         raise ValueError(f"{text!r}: only http://, https:// and ssh:// are supported")
     parts = urllib.parse.urlsplit(f"http://{rest}")
     if not parts.hostname or parts.path.strip("/") or parts.query or parts.username is not None:
-        raise ValueError(f"{text!r} is not an address; write http://127.0.0.1:{PORT_DEFAULT}")
+        raise ValueError(
+            f"{text!r} is not a valid address; expected a URL such as http://127.0.0.1:{PORT_DEFAULT}"
+        )
     return Address(scheme, parts.hostname, parts.port or PORT_DEFAULT)
 
 
@@ -129,7 +131,7 @@ class Transport:
         if any(at.ssh for at in self._addresses) and any(
             at.scheme == "http" for at in self._addresses
         ):
-            raise ValueError("ssh:// and http:// addresses cannot belong to the same cluster")
+            raise ValueError("ssh:// and http:// addresses cannot be mixed")
         self._credentials = credentials
         self._tls: ssl.SSLContext | None = None
         if any(address.scheme == "https" for address in self._addresses):

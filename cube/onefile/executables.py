@@ -44,9 +44,9 @@ def _own_executable(architecture: Architecture) -> Path:
     """Return the single file that this process was started from, if the hosts can run it."""
     program = os.environ.get("CUBE_PROGRAM", "")
     if staging.build_name(architecture) != cube.BUILD:
-        why = f"this cube is the executable for {cube.BUILD}, and cannot build others"
+        why = f"this is the standalone executable for {cube.BUILD}, which cannot build other executables"
     elif not os.path.isfile(program):
-        why = "this cube runs from an unpacked copy, and the original executable is missing"
+        why = "cube is running from an unpacked copy, and the original executable is missing"
     else:
         return Path(program)
     raise BuildError(

@@ -37,5 +37,5 @@ def _sections(parent: click.Context, name: str) -> Iterator[str]:
 
 def _help_block(context: click.Context) -> str:
     # Every command ends with a reminder of the global options, which the page lists only once.
-    text = context.get_help().partition("\n\nAlso (see ")[0]
+    text = context.get_help().partition("\n\nGlobal options (see ")[0]
     return f"```text\n{text}\n```"

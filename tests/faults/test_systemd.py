@@ -45,12 +45,12 @@ def test_tasks_keep_running_when_agent_under_systemd_restarts_or_hangs_or_crashe
         host.run("chown", "nobody", CUBE)
         for user in ("root", "cube"):  # even with --user, the systemd unit runs `cube` once as root
             output = host.cube("agent", "install", "--user", user, code=1)
-            assert f"an account other than root can change {CUBE}" in output
+            assert f"a non-root user can modify {CUBE}" in output
         host.run("chown", "root", CUBE)
         host.run("sh", "-c", "mkdir -p /srv/ann/cube && chown nobody /srv/ann")
         for user, path in (("root", "/srv/ann"), ("cube", "/srv/ann"), ("cube", "/srv/ann/cube")):
             output = host.cube("agent", "install", "--user", user, "--data-dir", path, code=1)
-            assert "an account other than root can change /srv/ann" in output
+            assert "a non-root user can modify /srv/ann" in output
         assert host.run("ls", "/etc/cube", code=2).stdout == "", "nothing was written"
         host.run("mkdir", "/etc/cube")
         config = '[drivers.docker]\nenabled = "false"\n[drivers.process]\nenabled = "true"\n'

@@ -132,7 +132,7 @@ def read_keys(path: Path) -> NodeKeys:
     try:
         return msgspec.json.decode(data, type=NodeKeys)
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        raise BadPacket(f"{path} does not contain a node's keys") from None
+        raise BadPacket(f"{path} is not a node's key file") from None
 
 
 def restore(

@@ -60,7 +60,7 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
         case EntriesLost():
             print_fatal_error(
                 "the cluster has lost log entries that this node still has",
-                "most of the voters came back with older data, for example from a backup of their disks",
+                "a majority of voters restarted with older data, for example from a disk backup",
                 f"rm -r {data_dir}    to keep the other nodes' state; then join again\n"
                 "or, to keep this node's state, stop all other agents and run:\n"
                 f"cube cluster recover --data-dir {data_dir}",

@@ -55,7 +55,7 @@ class BoundedMember(tarfile.TarInfo):
 
     def _proc_member(self, tar: tarfile.TarFile) -> tarfile.TarInfo:
         if self.type in _HEADERS and self.size > HEADER_BYTES_MAX:
-            raise ArchiveRefused(f"the archive has a header of {self.size} bytes")
+            raise ArchiveRefused(f"an archive header is too large ({self.size} bytes)")
         if self.type == tarfile.GNUTYPE_SPARSE:
             raise _sparse_file_error(self.name)
         found: tarfile.TarInfo = super()._proc_member(tar)  # type: ignore[misc]
@@ -188,7 +188,7 @@ def _unpack_member(
             return
         if not stat.S_ISREG(mode):
             raise ArchiveRefused(
-                f"{member.name[:NAME_CHARS_MAX]!r} is a link to something that is not a file"
+                f"{member.name[:NAME_CHARS_MAX]!r} is a link whose target is not a file"
             )
         _unlink_if_exists(target)
         os.link(other, target)
@@ -216,7 +216,7 @@ def _check_parents(directory: Path, target: Path) -> None:
             step.mkdir()
             continue
         if not stat.S_ISDIR(mode):
-            raise ArchiveRefused(f"{step} is not a local directory, so nothing is copied into it")
+            raise ArchiveRefused(f"cannot copy into {step}: it is not a local directory")
 
 
 def _stays_inside(directory: Path, target: Path, link: str) -> bool:

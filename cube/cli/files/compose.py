@@ -79,7 +79,7 @@ def read_compose(
             if isinstance(parsed, Composed):
                 _print_notes(parsed, is_complete=show_all_notes)
                 if len(named) == 1 and (override := override_of(first)):
-                    note(f"note: {override} is not read; to merge it, name both files with -f")
+                    note(f"note: {override} is ignored; to merge it, specify both files with -f")
                 return parsed
             for path in parsed.paths:
                 files[path], modes[path] = _read(gate, directory, path)

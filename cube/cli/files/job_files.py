@@ -240,7 +240,7 @@ def check_local_processes(job: ReadJob) -> None:
             USAGE,
             f"refusing to run {job.name} on this machine",
             "it has `driver: process`, and a process can read your files, including Cube's tokens",
-            "add --allow-read / if you trust the project with them",
+            "add --allow-read / if you trust the project to read them",
         )
 
 
@@ -318,7 +318,7 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
             data = opened.read(JOB_BYTES_MAX + 1)
     except FileNotFoundError:
         hint = "\n".join(_suggestions_for_missing(path))
-        raise CommandError(NOT_FOUND, f"there is no file {file}", hint=hint) from None
+        raise CommandError(NOT_FOUND, f"no such file: {file}", hint=hint) from None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
     if len(data) > JOB_BYTES_MAX:

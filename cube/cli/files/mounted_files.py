@@ -107,7 +107,7 @@ def _pack(top: Path, left_out: tuple[str, ...], is_written: bool) -> Bundle | st
             with (top / name).open("rb") as opened:
                 if is_database_file(name or top.name, opened.read(HEAD_BYTES)):
                     subject = f"contains {name!r}, which " if name else ""
-                    return f"{subject}looks like database data that may be in use"
+                    return f"{subject}looks like the files of a database that may be in use"
         bundle = make_bundle(top, found, info.st_mode if is_directory else 0o755)
     except OSError as error:
         name = os.path.relpath(error.filename or top, top)

@@ -108,7 +108,9 @@ class ReadGate:
             # A Mac's file system ignores case, and real_path() keeps the spelling that it is given.
             one, other = (Path(str(path).casefold()) for path in (real, private))
             if one.is_relative_to(other) or other.is_relative_to(one):
-                why = f"{private} may hold Cube's credentials, which no project can read"
+                why = (
+                    f"{private} may hold Cube's credentials, which projects are not allowed to read"
+                )
                 raise CommandError(
                     USAGE, what, why, "use a path that contains only the project's files"
                 )
@@ -121,7 +123,7 @@ class ReadGate:
                 return
             subject = "it" if untracked == real else repr(str(untracked))
             why += f", and {subject} is not tracked in the project's Git repository"
-        hint = f"add --allow-read {shlex.quote(str(real))} if you trust the project with it"
+        hint = f"add --allow-read {shlex.quote(str(real))} if you trust the project"
         raise CommandError(USAGE, what, why, hint)
 
     def _is_allowed(self, real: Path) -> bool:

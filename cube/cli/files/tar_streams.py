@@ -179,7 +179,7 @@ def writing_archive(path: str) -> Iterator[Callable[[bytes], object]]:
 def _tar(directory: str, *, packs: bool) -> Iterator[IO[bytes]]:
     """Run tar in the directory, and yield its end of the archive. Raise OSError if it fails."""
     if shutil.which("tar") is None:
-        raise OSError("tar is not installed on this machine; it is needed for a directory")
+        raise OSError("tar is not installed on this machine; it is required to copy a directory")
     version = subprocess.run(["tar", "--version"], capture_output=True, check=False).stdout
     # The tar of macOS and the BSDs keeps attributes and holes without being asked.
     options = ["--numeric-owner"]

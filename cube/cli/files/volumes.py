@@ -132,7 +132,7 @@ def copy_conflicts(
             if bundle and (mounts or not is_last_sent(client.registry(), bundle)):
                 changed.append(bundle.origin)
             conflicts += [
-                f"{origin} has changed here, and may have changed in volume {volume} too: "
+                f"{origin} has changed locally and may also have changed in volume {volume}: "
                 "checking requires a running task, an operator's token and a file of at most "
                 + format_size(BYTES_MAX if bundle else copies.FILE_BYTES_MAX)
                 for origin in changed
@@ -189,7 +189,7 @@ def _conflicts_in(
     if len(gone := sorted(bundled - wanted.keys())) > min(DELETED_MAX, len(bundled) // 2):
         yield (
             f"{plural(len(gone), 'file')} would be deleted from volume {volume.source}, because "
-            f"this checkout lacks them: {listed([repr(name) for name in gone], NAMES_SHOWN_MAX)}"
+            f"this checkout does not have them: {listed([repr(name) for name in gone], NAMES_SHOWN_MAX)}"
         )
     changed = {
         name for name, mark in wanted.items() if mark not in (base.get(name), copies.DIRECTORY_MARK)
@@ -205,6 +205,6 @@ def _conflicts_in(
         step = copies.copy_step(base.get(name), mark, wanted[name])
         if step is copies.CopyStep.CONFLICT and mark not in ("", copies.DIRECTORY_MARK):
             yield (
-                f"{origins[name]} has changed both here and in {task.name}; the task's version would "
+                f"{origins[name]} has changed both locally and in {task.name}; the task's version would "
                 f"be moved to {directory}/{copies.backup_name(name, mark)}"
             )

@@ -171,7 +171,7 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
     if needed and engine.docker("buildx", "version").returncode:
         raise CommandError(
             FAILED,
-            f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
+            f"{', '.join(needed)}: requires BuildKit, which is not installed on this machine",
             hint=engine.install_hint(
                 "docker-buildx    (or docker-buildx-plugin from Docker's repository)",
                 "docker-buildx",
@@ -218,8 +218,8 @@ def _check_built(settings: Settings, files: JobFiles, builds: Sequence[Build]) -
                 what = f"the image for {services} has not been built: the cluster has no {image}"
                 raise CommandError(NOT_FOUND, what, hint=build_command)
             note(
-                f"warning: {services}: the cluster has no {image}, so it is pulled; "
-                f"{build_command} builds it"
+                f"warning: {services}: the cluster has no {image}, so it will be pulled; "
+                f"to build it, run {build_command}"
             )
 
 

@@ -35,7 +35,7 @@ def check_build(build: Build, directory: Path, files: Sequence[str] = ()) -> Non
         for link in _links(real_path(store)):
             # Reject all links, because even a link that stays within the project could make the
             # build write to .git/config.
-            why = "a cache that the build writes must not contain links"
+            why = "an exported build cache must not contain links"
             raise CommandError(USAGE, f"cannot build with {str(link)!r}", why)
 
 
@@ -85,7 +85,7 @@ def _check_links(store: Path) -> None:
     for link in _links(store):
         _check_route(link)
         if not real_path(link).is_relative_to(store):
-            why = "a link in a cache or an image layout must stay in that directory"
+            why = "links in a cache or image layout must not point outside its directory"
             raise CommandError(USAGE, f"cannot build with {str(link)!r}", why)
 
 

@@ -32,7 +32,9 @@ def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
         return
     nodes = client.nodes()
     if older := [node.name for node in nodes if node.level < BUNDLES_LEVEL]:
-        why = f"older versions of Cube cannot mount large directories: {listed(older, NAMED_MAX)}"
+        why = (
+            f"Cube on these nodes is too old to mount large directories: {listed(older, NAMED_MAX)}"
+        )
         what = f"cannot send {to_send[0].origin}"
         raise CommandError(USAGE, what, why, "upgrade all nodes first")
     registry = client.registry()
@@ -105,5 +107,5 @@ def _unchanged(path: Path, file: Entry) -> Iterator[bytes]:
     except OSError as error:
         why = str(error.strerror)
     if digest.hexdigest() != file.digest:
-        hint = "stop the program that writes it, and try again"
+        hint = "stop the program that is writing to it and try again"
         raise CommandError(USAGE, f"cannot send {str(path)!r}", why, hint)

@@ -95,7 +95,10 @@ def no_engine(stderr: str) -> CommandError:
     what = "Docker Engine is not responding"
     hint = "docker info    shows which engine is used; DOCKER_HOST or `docker context use` selects another"
     if "permission denied" in why.lower():
-        what, why = "this user may not use Docker Engine", why.rpartition("dial unix ")[2]
+        what, why = (
+            "this user does not have permission to use Docker Engine",
+            why.rpartition("dial unix ")[2],
+        )
         hint = "sudo usermod -aG docker $USER    and log in again; or run this command with sudo"
     return CommandError(FAILED, what, why, hint)
 
@@ -116,7 +119,11 @@ def _unknown(image: str) -> CommandError:
     if near:
         why, hint = "", f"cube image push {near[0]}"
     else:
-        why = f"it has {listed(local_images, IMAGES_SHOWN)}" if local_images else "it has no images"
+        why = (
+            f"available images: {listed(local_images, IMAGES_SHOWN)}"
+            if local_images
+            else "it has no images"
+        )
         hint = f"docker build -t {image} ."
     return CommandError(NOT_FOUND, f"this machine's Docker Engine has no image {image}", why, hint)
 

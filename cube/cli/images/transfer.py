@@ -29,7 +29,7 @@ def cluster_image_name(image: str) -> tuple[str, str]:
             why = f"{registry} is a registry; cluster image names must not include a registry"
             hint = f"docker tag {image} {rest} && cube image push {rest}"
             raise CommandError(USAGE, f"{image} is not a valid name for a cluster image", why, hint)
-        why = "expected lower-case letters, digits and . _ - with / between them, then :TAG"
+        why = "expected lower-case letters, digits and . _ - in components separated by /, followed by :TAG"
         lower = image.lower()
         hint = f"cube image push {lower if split_own(lower) else 'shop/web:1'}"
         raise CommandError(USAGE, f"invalid image name: {image!r}", why, hint)
@@ -68,7 +68,7 @@ def print_push_summary(image: str, passed: Passed) -> None:
     # The number of nodes that store the image is known only if the manifest was pushed. Some Docker
     # Engines do not push a manifest that already exists.
     is_known = passed.manifest and not passed.warning
-    note(f"pushed {image}: {text}" + ("; it is on two nodes" if is_known else ""))
+    note(f"pushed {image}: {text}" + ("; stored on two nodes" if is_known else ""))
     if passed.warning:
         note(f"warning: {passed.warning}")
 

@@ -42,7 +42,7 @@ def check_host(action: str) -> None:
         )
     if os.geteuid() != 0:
         token_hint = (
-            "    asks for the join token, as sudo drops CUBE_JOIN_TOKEN"
+            "    prompts for the join token, because sudo drops CUBE_JOIN_TOKEN"
             if action == "install"
             else ""
         )
@@ -125,7 +125,7 @@ def check_data_dir_unused(data_dir: Path) -> None:
         raise CommandError(
             CONFLICT,
             f"an agent that was started manually is using {data_dir}",
-            hint=f"kill {pid or 'PID'}    stops it but not its tasks; then run this command again",
+            hint=f"kill {pid or 'PID'}    stops the agent but not its tasks; then run this command again",
         ) from None
     finally:
         os.close(fd)

@@ -27,12 +27,12 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
     for path in paths:
         if (weak := replaceable_part(path, checked)) is None:
             continue
-        hint = "install Cube as root, in a directory that only root can write"
+        hint = "install Cube as root, in a directory that is writable only by root"
         if path == config:
             hint = f"chown root {shlex.quote(str(weak))} && chmod go-w {shlex.quote(str(weak))}"
         elif is_one_file:
-            hint = f"sudo install -m 755 {shlex.quote(program)} /usr/local/bin/cube, and run that"
-        why = f"an account other than root can change {weak}, and could become root that way"
+            hint = f"sudo install -m 755 {shlex.quote(program)} /usr/local/bin/cube    then run that copy"
+        why = f"a non-root user can modify {weak} and could use it to gain root access"
         raise CommandError(
             FAILED, f"refusing to use {path} for a service that runs as root", why, hint
         )
@@ -52,17 +52,15 @@ def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
     # directory, another user could create the data directory first.
     parents = (replaceable_part(parent, set()) for parent in reversed(directory.parents))
     if weak := next(filter(None, parents), None):
-        why = f"an account other than root can change {weak}, and could become root that way"
+        why = f"a non-root user can modify {weak} and could use it to gain root access"
         raise CommandError(FAILED, what, why, default_dir_hint)
     if not _is_private_to(directory, user) and (weak := replaceable_part(directory, set())):
-        why = (
-            f"an account other than root can change {weak}, and could take over the agent that way"
-        )
+        why = f"a non-root user can modify {weak} and could use it to take over the agent"
         path = shlex.quote(str(weak))
         hint = f"chown -R root: {path} && chmod go-w {path}    if you trust its contents"
         raise CommandError(FAILED, what, why, hint)
     if user and (config.is_relative_to(directory) or _has_other_files(directory)):
-        why = f"it is not used only by the agent, and user {user} would become the owner of all its files"
+        why = f"it is not dedicated to the agent, and user {user} would take ownership of all its files"
         raise CommandError(FAILED, what, why, default_dir_hint)
 
 

@@ -216,7 +216,7 @@ def _print_summary(config: Config, ready: str, *, has_changed: bool) -> None:
         out(f"                     {sudo_prefix()}cube agent install --advertise {host_address}")
     else:
         out(
-            f"  next host          {sudo_prefix()}cube cluster join-token    prints the line to paste there"
+            f"  next host          {sudo_prefix()}cube cluster join-token    prints its join command"
         )
 
 

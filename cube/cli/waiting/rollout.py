@@ -311,7 +311,7 @@ class Watch:
             self._check_images()
             note(f"{plural(unplaced, 'task')} of {self._job} cannot be placed yet:")
             self._explain()
-            note("Cube keeps trying; Ctrl-C stops watching")
+            note("Cube will keep trying; press Ctrl-C to stop watching")
         if self._timeout_s is not None and at - self._started_at > self._timeout_s:
             raise self._timed_out(unplaced, tasks)
         stall_limit_s = NO_PROGRESS_S
@@ -344,7 +344,7 @@ class Watch:
             task for task in self._newly_failed(("rejected",)) if task.reason in IMAGE_ERRORS
         ]
         if rejected and not self._replaces:
-            what = f"{self._job} v{self._version} failed: no node could get its image"
+            what = f"{self._job} v{self._version} failed: no node could pull its image"
             raise CommandError(
                 FAILED, what, describe_failures(rejected[-1:]), self._hint(rejected[-1:], "")
             )
@@ -371,7 +371,7 @@ class Watch:
             self._display.pause()
             note(f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
-            note(f"Cube keeps trying; Ctrl-C stops watching. next: {hint}")
+            note(f"Cube will keep trying; press Ctrl-C to stop watching. next: {hint}")
 
     def _timed_out(self, unplaced: int, tasks: Sequence[TaskView]) -> CommandError:
         assert self._timeout_s is not None

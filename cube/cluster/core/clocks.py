@@ -117,7 +117,7 @@ def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
         for name, off_ms in offsets[:NAMED_MAX]
     ]
     if len(offsets) > NAMED_MAX:
-        parts.append(f"{len(offsets) - NAMED_MAX} more are wrong")
+        parts.append(f"and {len(offsets) - NAMED_MAX} more")
     if not parts:
         return ""
     return f"clocks differ: {', '.join(parts)}; synchronize them, for example with chrony"

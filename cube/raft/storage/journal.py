@@ -42,7 +42,7 @@ RESUME_BYTES = 1 << 20
 _SUFFIX = ".log"
 _HINT = (
     "entries that this member acknowledged may be lost; restore the original file, or remove "
-    "this member from the cluster, delete its data directory and let it join again"
+    "this member from the cluster, delete its data directory and rejoin it"
 )
 
 

@@ -96,7 +96,7 @@ def decode_head(data: bytes) -> SegmentHead:
         raise Damage(0, "not a log segment in the current or previous format")
     magic, checksum, number, salt, previous_bytes = _SEGMENT.unpack_from(data)
     if _CHECKSUMS[magic](0, data[len(MAGIC) + 4 : _SEGMENT.size]) != checksum:
-        raise Damage(0, "its header does not match its checksum")
+        raise Damage(0, "its header has an invalid checksum")
     return SegmentHead(number, salt, previous_bytes, magic == MAGIC)
 
 

@@ -366,7 +366,7 @@ class PeerTransport:
         if message["type"] != wire.HELLO or message["sender"] == self.address:
             raise BadPacket("expected a hello message from another member")
         if message["receiver"] != self.address or message["cluster"] != self.cluster:
-            raise BadPacket("meant for another member or cluster")
+            raise BadPacket("the message is addressed to another member or cluster")
         sender: str = message["sender"]
         if self.tls is not None:
             if inbound.node_id is None or message.get("node") != inbound.node_id:

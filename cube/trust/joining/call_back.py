@@ -176,7 +176,7 @@ def _host_unreachable(host: str, report: CallBackReport, ports: str) -> Unreacha
         if report.source:
             why += f", nor from {report.source} on {', '.join(report.silent_at_source)}"
         hint = (
-            f"open {ports} in this host's firewall, and forward them in its router\n"
+            f"open {ports} in this host's firewall, and forward them on its router\n"
             "--advertise ADDRESS    if this host has another address, such as a VPN address"
         )
     what = f"the cluster cannot reach this host at {host}"
@@ -185,7 +185,7 @@ def _host_unreachable(host: str, report: CallBackReport, ports: str) -> Unreacha
 
 def _node_unreachable(asked: str, report: CallBackReport, silent: Sequence[str]) -> Unreachable:
     node, host, ports = report.caller, report.caller_at.host, ", ".join(silent)
-    hint = f"open {ports} in the firewall of {node}, and forward them in its router"
+    hint = f"open {ports} in the firewall of {node}, and forward them on its router"
     if f"{report.caller_at.http}/tcp" in silent:
         outside = split_address(asked)[0]
         hint = f"cube agent install --advertise {outside}    on {node}, if it is behind NAT\n{hint}"

@@ -72,7 +72,7 @@ class KeyringTokenIssuer:
             raise Unavailable("this cluster has no CA yet")
         if not trust.admits_nodes:
             raise Unavailable(
-                "the cluster's CA is being replaced; join tokens are available again when every node "
+                "the cluster's CA is being replaced; join tokens will be available again once every node "
                 "has the new one (`cube cluster rotate-ca` shows the progress)"
             )
         secret = self._secret(b"cube-join-token", seed, JOIN_SECRET_BYTES)

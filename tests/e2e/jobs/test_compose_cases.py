@@ -36,7 +36,7 @@ def test_typical_compose_files_run_unmodified(docker_cluster: TestCluster) -> No
     wait_for("it has the memory that it needs", lambda: printed("enough"))
     cluster.cube("rm", "--yes", "cases")
 
-    assert "http://127.0.0.1:18099/  only for programs on that host" in run("loopback-port")
+    assert "http://127.0.0.1:18099/  reachable only from that host" in run("loopback-port")
     assert wait_for_response("http://127.0.0.1:18099/hostname")
     cluster.cube("rm", "--yes", "cases")
 

@@ -76,7 +76,7 @@ def test_redeploying_applies_local_file_edits_and_keeps_files_written_by_the_tas
     write(site, {"html/sub/written": "second", "html/upload": "second", "settings.ini": "second"})
     refusal = deploy(code=2)
     for name in ("html/sub/written", "html/upload", "settings.ini"):
-        assert f"{name} has changed both here and in site.app.0" in refusal
+        assert f"{name} has changed both locally and in site.app.0" in refusal
     assert shell("cat /html/sub/written") == "task\n"
     deploy("--yes")
     assert shell("cat /html/sub/written /etc/settings.ini") == "secondsecond"

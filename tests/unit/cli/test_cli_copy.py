@@ -153,7 +153,7 @@ def header_then_zeros(kind: bytes, size: int, limit: int) -> IO[bytes]:
 )  # fmt: skip
 def test_huge_tar_header_is_rejected_before_it_is_read(tmp_path: Path, kind: bytes) -> None:
     stream = header_then_zeros(kind, 7 << 30, 4 << 20)
-    with pytest.raises(ArchiveRefused, match="header of 7516192768 bytes"):
+    with pytest.raises(ArchiveRefused, match=r"header is too large \(7516192768 bytes\)"):
         unpack(stream, tmp_path, "y")
 
 

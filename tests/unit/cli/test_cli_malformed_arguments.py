@@ -75,4 +75,4 @@ def test_error_for_an_invalid_tail_count_states_the_allowed_range(
     words: str, number: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert root.run([*words.split(), number]) == USAGE
-    assert f"must be a number, 0 or more, not {number}" in capsys.readouterr().err
+    assert f"must be a number of at least 0, not {number}" in capsys.readouterr().err

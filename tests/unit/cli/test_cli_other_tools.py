@@ -57,7 +57,7 @@ TREE = tree(root.make_root())
         ("--json ps", "-o json"),
         ("logs web --lines 5", "--tail"),
         ("run -d app.toml", "--detach"),
-        ("restart -y web", "leave it out: `cube restart` does not need it"),
+        ("restart -y web", "remove it: `cube restart` does not need it"),
     ],
 )
 def test_command_from_another_tool_suggests_the_cube_equivalent(

@@ -97,7 +97,9 @@ async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_pa
         for _ in range(2):
             done = await asyncio.to_thread(partial(cube_alone, "node", "ls", XDG_CONFIG_HOME=home))
             assert done.code == 0, done.err
-            assert done.err == f"this machine's agent is not available; {api.address} answered\n"
+            assert (
+                done.err == f"this machine's agent is not available; using {api.address} instead\n"
+            )
         learned = contexts.here()
         assert learned is not None
         assert learned.addresses[0] == dead_address

@@ -103,4 +103,4 @@ def test_clock_warning_names_each_skewed_node_and_its_offset() -> None:
         (3_400, "3s"),
     ):
         assert f" is {text} " in wrong_clocks([("n1", off_ms)])
-    assert "2 more are wrong" in wrong_clocks((f"n{n}", 5_000) for n in range(7))
+    assert ", and 2 more;" in wrong_clocks((f"n{n}", 5_000) for n in range(7))

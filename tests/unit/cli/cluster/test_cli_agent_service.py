@@ -105,11 +105,11 @@ def test_systemd_unit_for_a_non_root_user_runs_its_setup_steps_as_root() -> None
 @pytest.mark.parametrize(
     ("directory", "user", "why"),
     [
-        ("/tmp/not-there/cube", "", "can change /tmp"),
-        ("tmp/not-there", "nobody", "can change /tmp"),
-        ("/tmp", "", "can change /tmp"),
-        ("/usr", "nobody", "owner of all its files"),
-        ("/etc/cube", "nobody", "owner of all its files"),
+        ("/tmp/not-there/cube", "", "can modify /tmp"),
+        ("tmp/not-there", "nobody", "can modify /tmp"),
+        ("/tmp", "", "can modify /tmp"),
+        ("/usr", "nobody", "ownership of all its files"),
+        ("/etc/cube", "nobody", "ownership of all its files"),
     ],
 )
 def test_install_rejects_a_data_directory_that_is_not_dedicated_to_the_agent(

@@ -98,7 +98,7 @@ async def test_api_token_can_be_read_from_a_file_or_stdin(api: Served, tmp_path:
     good = format_api_token(OPERATOR) + "\n"
     assert (await cube(api, "token", "ls", "--token-file", "-", stdin=good))[0] == 0
     code, _, err = await cube(api, "token", "ls", "--token-file", "-")
-    assert (code, "there is no API token in the input" in err) == (2, True)
+    assert (code, "no API token found in the input" in err) == (2, True)
     code, _, err = await cube(api, "token", "ls", "--token-file", str(tmp_path / "none"))
     assert (code, "cannot read" in err) == (2, True)
 

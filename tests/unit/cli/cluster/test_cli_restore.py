@@ -233,7 +233,7 @@ def test_snapshot_inspect_shows_contents_and_detects_corruption(tmp_path: Path) 
         ("something else", 1, "not a saved state"),
         ("no keys", 2, "--keys KEYS.JSON"),
         ("missing keys", 4, "no such file"),
-        ("damaged keys", 1, "does not contain a node's keys"),
+        ("damaged keys", 1, "is not a node's key file"),
         ("another cluster's keys", 1, "the keys belong to another cluster"),
         ("not empty", 5, "--force"),
         ("running agent", 5, "another agent is using"),

@@ -197,7 +197,7 @@ BAD_DIGEST_FILES = {
         (archive(BAD_DIGEST_FILES), "is not a digest"),
         (_layout_with_manifest(layers=[{"size": None}]), "is not a valid image archive"),
         (_layout_with_manifest(layers=[]), "an image needs a config"),
-        (_huge_header(), "a header of 8589934592 bytes"),
+        (_huge_header(), "header is too large (8589934592 bytes)"),
         (older("a:1")[:2000], "incomplete"),
         (older("a:1")[:4000], "neither manifest.json nor"),
     ],

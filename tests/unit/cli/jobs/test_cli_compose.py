@@ -260,7 +260,7 @@ def test_paths_that_become_volumes_and_an_unread_override_are_notes(tmp_path: Pa
         done = cube_alone("job", verb, str(file), cwd=tmp_path)
         volumes, override = (line for line in done.err.splitlines() if line.startswith("note: "))
         assert '"a", "b"' in volumes
-        assert "override.yaml is not read" in override
+        assert "override.yaml is ignored" in override
         assert "warning" not in done.err
 
 

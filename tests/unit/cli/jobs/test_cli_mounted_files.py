@@ -93,5 +93,5 @@ def test_database_files_are_not_packed_if_tasks_may_write_to_them(
     for path in (tmp_path, tmp_path / name):
         assert isinstance(packed(path), Bundle)
         found = packed(path, is_written=True)
-        assert ("looks like database data" in found) if isinstance(found, str) else not is_data
+        assert ("files of a database" in found) if isinstance(found, str) else not is_data
         assert isinstance(found, str) == is_data

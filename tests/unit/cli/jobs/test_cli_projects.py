@@ -144,7 +144,7 @@ async def test_rerunning_a_deleted_job_needs_confirmation_if_a_file_copied_to_it
         api.world.do(c.DeleteJob("shop"))
         (tmp_path / "settings").write_text("second")
         done = await cube(api, "run", "--detach", "compose.yaml", cwd=tmp_path)
-        assert (done.code, "may have changed in volume" in done.err) == (2, True)
+        assert (done.code, "may also have changed in volume" in done.err) == (2, True)
 
 
 async def test_plan_command_lists_each_mount_that_changes(tmp_path: Path) -> None:

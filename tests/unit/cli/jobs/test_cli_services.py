@@ -92,7 +92,7 @@ def test_service_addresses_are_printed_one_per_line(
         "  web    http://h1:8080/",
         "  api    http://h1:8080/       no healthy task; see cube why shop",
         "  admin  http://h2:81/         only on n2",
-        "  admin  http://127.0.0.1:82/  only for programs on n2",
+        "  admin  http://127.0.0.1:82/  reachable only from n2",
     ]
     assert captured.err == "ports 8080, 8081 are published on every node\n"
 
