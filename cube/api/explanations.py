@@ -45,11 +45,11 @@ def _blocked(seen: Explanation, real: Explanation) -> Explanation:
     known = {reason for node in seen.nodes for reason in node.reasons}
 
     def masked(reason: Reason) -> Reason:
-        message = _HIDDEN.get(reason.code, "another job is in the way")
+        message = _HIDDEN.get(reason.code, "blocked by another job")
         return reason if reason in known else Reason(reason.code, message)
 
     nodes = tuple(replace(node, reasons=tuple(map(masked, node.reasons))) for node in real.nodes)
-    cause = tally(nodes) if nodes else "another job is in the way"
+    cause = tally(nodes) if nodes else "blocked by another job"
     return replace(
         seen,
         kind=ExplanationKind.UNPLACED,

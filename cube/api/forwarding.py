@@ -50,7 +50,7 @@ def find_live_task(call: Call, name: str) -> Task:
     if isinstance(row, Unplaced):
         raise Problem(
             "refused",
-            f"{row.name} has no node yet, so it is not running",
+            f"{row.name} is not assigned to a node yet, so it is not running",
             hint=f"cube why {row.job.name}",
         )
     if row.ended:

@@ -33,8 +33,8 @@ def integer(
         return default
     number = whole_number(text, 19)
     if number is None or not low <= number <= high:
-        accepted = f"between {low} and {high}" if high < INTEGER_MAX else f"{low} or more"
-        raise Problem("bad_parameter", f"{name} must be a whole number, {accepted}")
+        accepted = f"from {low} to {high}" if high < INTEGER_MAX else f"of at least {low}"
+        raise Problem("bad_parameter", f"{name} must be a whole number {accepted}")
     return number
 
 

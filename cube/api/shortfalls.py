@@ -205,7 +205,7 @@ class JobGaps:
             return FindingCode.TASKS_DOWN, where
         verdict = slot_history(job, group, tasks, state, self._now_ms).verdict
         if verdict is Next.DONE and has_quit(job, group, newest):
-            why = "it exited with code 0, and its restart policy does not start it again"
+            why = "it exited with code 0, and its restart policy does not restart it"
             return FindingCode.TASKS_DOWN, f"{why}; to start it: cube restart {job.name}"
         if verdict is Next.DONE or (verdict is Next.OVER and job.spec.type is JobType.BATCH):
             return None

@@ -222,7 +222,7 @@ def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     if agent_ids[0] != 0 and (uid, gid) != agent_ids:
         raise DriverFailed(
             "owner_not_allowed",
-            f"{file.value.ref}: to set its owner {uid}:{gid}, the agent must run as root; leave out "
+            f"{file.value.ref}: the agent must run as root to set the owner to {uid}:{gid}; omit "
             'uid and gid, and set mode to "0444"',
             transient=False,
         )

@@ -63,7 +63,7 @@ NAMES_SHOWN_MAX = 3
 
 
 async def show_forecast(call: Call) -> Reply[ForecastView]:
-    """Show which jobs would stay up, come back or stay down if any one host died."""
+    """Show which jobs would stay up, recover or stay down if any one host failed."""
     is_brief, age_ms = query.flag(call.query, "brief"), 0
     if not is_brief:
         async with call.api.plan_queue.turn(call.actor):
@@ -134,7 +134,7 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str
         parts.append(f"{listed(jobs, NAMES_SHOWN_MAX)} would stay down without {_any_of(down)}")
     if crowded := {host.node: names for host in hosts if (names := _outvoted(host))}:
         outvoted = listed(sorted(set[str]().union(*crowded.values())), NAMES_SHOWN_MAX)
-        parts.append(f"the peers of {outvoted} have no majority without {_any_of(crowded)}")
+        parts.append(f"the peers of {outvoted} would have no majority without {_any_of(crowded)}")
     if lost := _sites(hosts, is_down=True):
         parts.append(f"{lost[0]} would be unreachable without {lost[1]}")
     if needed := [host.node for host in hosts if not host.keeps_quorum]:
@@ -221,7 +221,7 @@ async def standby_views(
 
 
 async def show_job_forecast(call: Call) -> Reply[JobRisksView]:
-    """List the hosts without which a job would stay down, once its rollout has finished."""
+    """List the hosts whose loss would leave a job down after its rollout has finished."""
     job = find_job(call.state, call.path("job"))
     return call.json(JobRisksView(await risks_of(call, call.api.cluster.state(), job.spec)))
 
@@ -304,7 +304,7 @@ def _local_needs(state: ClusterState, rare_digests: set[str]) -> Iterator[str]:
 
 
 async def show_absent(call: Call) -> Reply[AbsentView]:
-    """List the jobs' host paths and unpullable images that a node does not have."""
+    """List the host paths and local-only images that jobs need but a node does not have."""
     node = find_node(call.state, call.path("node"))
     if not forwarding.is_here(call, node):
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/absent")

@@ -107,7 +107,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         if tags:
             available = listed([f"{own[0]}:{tag}" for tag in tags], WARNING_TAGS_MAX)
             messages.append(
-                f"groups.{name}.image: {group.image} is pulled from its registry: "
+                f"groups.{name}.image: {group.image} will be pulled from its registry: "
                 f"this cluster has only {available}"
             )
     return messages

@@ -143,7 +143,7 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
         raise Problem(
             "refused",
             f"without {node.name} there would be no quorum",
-            hint=f"start or add nodes; or disconnect {node.name} and use cube cluster recover",
+            hint=f"start or add nodes, or disconnect {node.name} and run cube cluster recover",
         )
     if status.leader == node.facts.member:
         # Transferring leadership merely avoids an election. If the transfer fails, the other voters

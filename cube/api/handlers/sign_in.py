@@ -38,7 +38,7 @@ async def sign_in(call: Call) -> Reply[SignedIn]:
     body, data = await read_json(call, SignInBody)
     issuer = call.state.nodes.get(NodeId(body.code[: -CODE_CHARS - 1]))
     if issuer is not None and issuer.id != call.api.cluster.node_id():
-        check_not_forwarded(call, "the code is from another node")
+        check_not_forwarded(call, "the sign-in code was issued by another node")
         try:
             return await ask(call, issuer, "/v1/sign-in", "POST", data=data)
         except Problem:  # its message would tell a stranger the node's address
@@ -49,7 +49,9 @@ async def sign_in(call: Call) -> Reply[SignedIn]:
     token = call.api.sign_ins.take(body.code[-CODE_CHARS:], now_ms)
     if token is None:
         raise Problem(
-            "refused", "this link has expired or was already used", hint="cube ui opens a new one"
+            "refused",
+            "this link has expired or was already used",
+            hint="run cube ui to get a new link",
         )
     try:
         _ = identify(f"Bearer {token}", None, call.state.trust, now_ms)

@@ -222,8 +222,8 @@ class _TaskSources:
             self._has_warned = True
             merged.add_notice(
                 here,
-                f"{len(left_out)} older tasks are omitted: at most {TASKS_MAX} per node are read at "
-                "once; choose a group or a version",
+                f"{len(left_out)} older tasks are omitted (the limit is {TASKS_MAX} per node); "
+                "specify a group or a version",
             )
         if is_first:
             # skip these tasks permanently, so that their old output never appears among live lines
@@ -361,9 +361,7 @@ class JobOutput:
                         self._reserve_tail(slot, newest)
                 if newest.is_cut and newest.bytes_max > SMALL_TAIL_BYTES:
                     here = self._cluster.state().name_of_node(self._here)
-                    text = (
-                        "older lines are too large and were omitted; request all lines to see them"
-                    )
+                    text = "older lines were omitted (too large); request all lines to see them"
                     self._merged.add_notice(here, text)
                 yield newest.take()
 

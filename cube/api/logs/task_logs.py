@@ -66,7 +66,7 @@ async def show_logs(call: Call) -> web.StreamResponse:
     if task is None:
         row = find_task(call.state, call.api.slots, call.path("task"))
         assert isinstance(row, Unplaced)
-        what = f"{row.name} has no node yet, so there is no output"
+        what = f"{row.name} is not assigned to a node yet, so there is no output"
         raise Problem("refused", what, hint=f"cube why {row.job.name}")
     call.job = task.job
     response = new_response(NDJSON if is_json else TEXT)

@@ -154,7 +154,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "requests.task_tail": ("Only the last requests of each node.", {**_INDEX, "maximum": TAIL_MAX}),
     "requests.group": ("Only requests to the sites of this group.", _TEXT),
     "events.since": (
-        "Start after this event (id or index), or with the events from this long ago.",
+        "Start after this event (id or index), or this far in the past.",
         _example("10m"),
     ),
     "slot": ("Only tasks in this slot.", _INDEX),

@@ -271,11 +271,13 @@ async def _append(call: Call, upload: str) -> int:
             where = _upload_response(name_of(call), upload, size, 202).headers
             raise Refusal(
                 "BLOB_UPLOAD_INVALID",
-                f"expected byte {size} next, got {header[:60]}",
+                f"expected a range starting at byte {size}, got {header[:60]}",
                 {key: where[key] for key in ("Location", "Range")},
             )
         if call.request.content_length not in (None, last - first + 1):
-            raise Refusal("SIZE_INVALID", f"Content-Length and Content-Range {header[:60]} differ")
+            raise Refusal(
+                "SIZE_INVALID", f"Content-Length does not match Content-Range {header[:60]}"
+            )
     return await blobs_of(call).append(upload, received(call))
 
 

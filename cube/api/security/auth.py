@@ -43,12 +43,10 @@ HEADER_CHARS_MAX = 256  # maximum length of the Authorization header; a token is
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
 _UNKNOWN_TOKEN = "unknown API token: it was removed, or belongs to another cluster"
 _TOKEN_HINT = "create one with `cube token create` and send it as Authorization: Bearer TOKEN"
-_ROLE_HINT = (
-    "use a token with that role (CUBE_TOKEN or --token-file); `cube token create` creates one"
-)
+_ROLE_HINT = "use a token with that role (CUBE_TOKEN or --token-file), or run `cube token create`"
 _NODE_HINT = (
     "export CUBE_TOKEN=$(cube token create --role operator --lifetime 12h)\n"
-    "this needs no token if you run it as root on a node, against that node's own address"
+    "no token is needed if you run this as root on a node, using that node's own address"
 )
 
 
@@ -232,7 +230,7 @@ def identify_by_ticket(
     ticket = presented.ticket
     expected = (node.node_id, here, request.method, request.rel_url.raw_path)
     if (ticket.by, ticket.to, ticket.method, ticket.path) != expected:
-        raise Problem("forbidden", "the ticket is for another request")
+        raise Problem("forbidden", "the ticket is for a different request")
     if abs(now_ms - ticket.made_at_ms) > TICKET_LIFETIME_MS:
         raise Problem(
             "forbidden",
@@ -244,7 +242,7 @@ def identify_by_ticket(
     if not record.key:
         raise Problem("behind", "this node has not received this token yet", hint="try again")
     if access.signer is None or not presented.is_signed(access.signer, record.key):
-        raise Problem("forbidden", "the ticket is not signed with the token that it names")
+        raise Problem("forbidden", "the ticket is not signed with the specified token")
     return _user(record, ticket.by, ticket.remote)
 
 

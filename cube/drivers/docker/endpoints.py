@@ -74,7 +74,7 @@ def _network_owner(client: Client, inspected: Raw) -> Raw:
         if not mode.startswith(CONTAINER_NETWORK_PREFIX):
             return inspected
         inspected = client.inspect_container(mode.removeprefix(CONTAINER_NETWORK_PREFIX))
-    raise _unreachable("it shares its network through too many other containers")
+    raise _unreachable("the chain of containers that share its network is too long")
 
 
 def _endpoints_in(namespace: int, addresses: Iterable[str]) -> list[Endpoint]:

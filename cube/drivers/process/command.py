@@ -124,13 +124,17 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):
             if os.path.exists(path):
-                absent = f"the interpreter in the first line of {os.fsdecode(path)} does not exist"
+                absent = (
+                    f"the interpreter named on the first line of {os.fsdecode(path)} does not exist"
+                )
             elif folder == b"":
                 absent = f"{name} does not exist"
         except PermissionError:
             if folder and not os.path.exists(path):
                 continue  # this user lacks permission to search this PATH directory
-            denied = f"{os.fsdecode(path)} is not executable; check the permissions of its path"
+            denied = (
+                f"{os.fsdecode(path)} is not executable; check its file and directory permissions"
+            )
         except OSError as error:
             is_transient = error.errno in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)
             code = "argv_too_long" if error.errno == errno.E2BIG else "command_not_executable"

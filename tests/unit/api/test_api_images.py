@@ -173,8 +173,11 @@ async def test_editing_a_job_keeps_its_image_digest_unless_the_image_parameter_i
     ("image", "warned"),
     [
         ("shop/web:1", ""),
-        ("shop/web:2", "shop/web:2 is pulled from its registry: this cluster has only shop/web:1"),
-        ("shop/web", "shop/web is pulled from its registry: this cluster has only shop/web:1"),
+        (
+            "shop/web:2",
+            "shop/web:2 will be pulled from its registry: this cluster has only shop/web:1",
+        ),
+        ("shop/web", "shop/web will be pulled from its registry: this cluster has only shop/web:1"),
         ("docker.io/shop/web:2", ""),
         ("other:1", ""),
         (f"shop/web@{THREE}", ""),

@@ -236,7 +236,7 @@ async def test_logs_of_a_finished_task_can_be_read_by_task_name() -> None:
             assert await response.text() == "last words\n"
         api.world.submit(job_spec("other"))
         problem = await api.problem("GET", "/v1/tasks/other.web.0/logs", 409)
-        assert "has no node yet" in str(problem["detail"])
+        assert "is not assigned to a node yet" in str(problem["detail"])
         await api.problem("GET", "/v1/tasks/none.web.0/logs", 404)
 
 

@@ -180,7 +180,7 @@ async def test_deleting_a_task_stops_it_but_deleting_an_unplaced_task_returns_40
         assert api.world.state.tasks[task.id].desired is Desired.STOP
         api.world.submit(job_spec("other"))
         problem = await api.problem("DELETE", "/v1/tasks/other.web.0", 409)
-        assert "has no node yet" in str(problem["detail"])
+        assert "is not assigned to a node yet" in str(problem["detail"])
 
 
 async def test_node_can_be_drained_cordoned_and_labelled() -> None:

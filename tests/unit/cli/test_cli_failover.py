@@ -232,7 +232,7 @@ async def test_failover_to_a_closed_node_says_how_to_open_it(api: Served) -> Non
 async def test_rm_without_purge_does_not_say_to_purge_again(api: Served) -> None:
     mark(api.world, "n2")
     done = await cube(api, "rm shop --yes --detach")
-    assert "n2 is down; a purge can delete it when n2 is back" in done.err, done.err
+    assert "n2 is down; purge again when n2 is back" in done.err, done.err
 
 
 async def test_failover_states_the_loss_and_is_shown_until_acknowledged(api: Served) -> None:

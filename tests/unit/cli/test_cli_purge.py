@@ -153,7 +153,7 @@ async def test_plain_removal_names_what_stays_and_a_purge_can_follow(api: Served
         assert name in err
     _, _, err = await cube(api, "rm shop --purge --yes")
     assert left(api) == {"config/shop_motd", "shop/web:1", "shop/web:2", "shop_old"}
-    assert "image shop/web:1: only its name" in err
+    assert "image shop/web:1: it is linked to the job only by name" in err
 
 
 async def test_purge_that_cannot_delete_a_volume_fails_and_can_be_repeated(api: Served) -> None:

@@ -143,7 +143,7 @@ def test_task_that_was_given_up_does_not_end_with_a_stale_start_error() -> None:
 async def test_time_limit_of_zero_is_refused() -> None:
     async with served(shop()) as api:
         ran = await cube(api, "task run -d --time-limit 0s shop -- true")
-        assert "must be more than 0" in ran.err and len(api.world.state.tasks) == 1
+        assert "must be greater than 0" in ran.err and len(api.world.state.tasks) == 1
 
 
 async def test_command_in_an_ended_task_says_why_it_ended() -> None:

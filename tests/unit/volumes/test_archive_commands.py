@@ -235,7 +235,7 @@ async def test_undo_swaps_all_volumes_that_were_replaced_together(shop: Shop, ki
     if kind == "failover":
         fail_over(shop)
         refused = await shop.run("volume undo data -y")
-        assert (refused.code, "that data is on n2, which is down" in refused.err) == (5, True)
+        assert (refused.code, "to revert to is on n2, which is down" in refused.err) == (5, True)
         shop.world.do(c.SetNodeStatus(TERM, node_id(shop.world, "n2"), NodeStatus.READY))
     elif kind == "import":
         complete(shop.world, kind, "n2", "n2")

@@ -191,13 +191,13 @@ async def _check_zone(call: Call, dns: DnsSettings) -> None:
     if not dns.provider:
         return
     if not dns.zone:
-        raise invalid("dns_zone", "must be set together with dns_provider, as in example.com")
+        raise invalid("dns_zone", "is required when dns_provider is set (for example, example.com)")
     if failure := (await call.api.dns_provider().read(dns, [dns.zone]))[dns.zone].failure:
         hint = f"check dns_provider and dns_zone, or run cube secret set {DNS_SECRET} FILE"
         if failure.error is DnsError.NO_LIBRARY:
             hint = (
                 "choose another dns_provider, or run every agent from a Python environment with "
-                "Cube and dns-lexicon[full]; the single executable cannot add libraries"
+                "Cube and dns-lexicon[full]; libraries cannot be added to the single executable"
             )
         raise Problem("refused", f"cannot use the zone {dns.zone}: {failure}", hint=hint)
 
@@ -229,11 +229,11 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
     if acme == "on":
         acme = LETS_ENCRYPT
     if acme is not None and acme != OFF and not _DIRECTORY.fullmatch(acme):
-        raise invalid(
-            "ingress_acme", "must be the https:// address of an ACME directory, on or off"
-        )
+        raise invalid("ingress_acme", "must be on, off or the https:// URL of an ACME directory")
     if acme_ca and (len(acme_ca) > CA_CHARS_MAX or not _CERTIFICATES.fullmatch(acme_ca)):
-        raise invalid("ingress_acme_ca", "must be PEM certificates (BEGIN CERTIFICATE)")
+        raise invalid(
+            "ingress_acme_ca", "must contain certificates in PEM format (BEGIN CERTIFICATE)"
+        )
     return CertificateSettings(
         current.email if email is None else email,
         current.acme if acme is None else acme,

@@ -22,7 +22,7 @@ ANSWER_S = 10.0  # for each node
 
 
 async def list_failures(call: Call) -> Reply[FailuresView]:
-    """List the failed attempts of a job that the nodes keep, oldest first."""
+    """List a job's failed attempts that are still stored on the nodes, oldest first."""
     job = find_job(call.state, call.path("job"))
     call.job = job.name
     if FORWARDED in call.request.headers:

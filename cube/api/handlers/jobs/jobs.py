@@ -152,7 +152,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     if has_masks(spec):
         raise Problem(
             "invalid",
-            "the job has (hidden) in place of its values, because it was read with a viewer's token",
+            "the job contains (hidden) placeholders because it was read with a viewer's token",
             hint="read it again with a deployer's token",
         )
     edits: tuple[str, ...] = ()

@@ -28,7 +28,7 @@ def check_job(call: Call, spec: JobSpec) -> None:
                 except BadPacket as error:
                     raise Problem(
                         "refused",
-                        f"groups.{name}: a login cannot use secret {secret}: {error}",
+                        f"groups.{name}: cannot use secret {secret} for a login: {error}",
                         hint=f"cube secret set {secret} FILE",
                     ) from None
 

@@ -110,7 +110,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
 
 
 async def prepare_job(call: Call) -> Reply[PreparedJob]:
-    """Show what a job would discard, the sites it cannot have, and its Docker Compose data.
+    """Show what a job would discard, its site conflicts, and its Docker Compose data.
 
     Nothing is changed. Unlike a plan, this does not run the scheduler, and it works before the
     job's secrets and images are stored. Set `inputs_changed` if any of those will change.

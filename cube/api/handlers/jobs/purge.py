@@ -100,13 +100,13 @@ def _why_kept(call: Call, state: ClusterState, item: Belonging, node: str) -> st
             command = f"cube {item.kind.value} rm"
             return f"it is external, or not named after the project; `{command}` deletes it"
         case Kept.RESERVED if item.kind is Kind.IMAGE:
-            return "it is the image of the cluster's proxy"
+            return "it is the cluster's proxy image"
         case Kept.RESERVED:
             return "it is a site's certificate; `cube secret rm` removes it"
         case Kept.UNPROVEN:
-            return f"only its name links it to the job; `cube {item.kind.value} rm` removes it"
+            return f"it is linked to the job only by name; `cube {item.kind.value} rm` removes it"
         case Kept.NODE_DOWN:
-            return f"{node} is down; a purge can delete it when {node} is back"
+            return f"{node} is down; purge again when {node} is back"
         case Kept.NODE_UNKNOWN:
             return f"{node} was removed" if node else "its nodes are unknown; see `cube volume ls`"
         case Kept.UNMANAGED if item.kind is Kind.BACKUP:

@@ -97,7 +97,7 @@ class ComposeData(NamedTuple):
                 detail = f"containers on {nodes} are still using {what}: {listed(users, NAMED_MAX)}"
                 hint = f"docker compose stop    on {nodes}; down would orphan anonymous volumes"
             case Trouble.TWICE:
-                detail = f"Docker Compose has left {culprits[0].what} on several nodes: {nodes}"
+                detail = f"{culprits[0].what} from Docker Compose exists on several nodes: {nodes}"
                 hint = "cube node cordon NODE    for each node with outdated data, until the job is running"
             case Trouble.APART:
                 places = listed([f"{one.what} on {one.node.name}" for one in culprits], NAMED_MAX)

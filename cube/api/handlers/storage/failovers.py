@@ -156,7 +156,9 @@ def _consequences(state: ClusterState, volume_set: VolumeSet, copy: StandbyCopy)
     backup = state.storage.data_of(volume_set.node_id, name).backup
     if backup is not None and backup.at_ms > copy.at_ms:
         newer = format_time(backup.at_ms)
-        lines.append(f"warning: its backup of {newer} is newer; cube volume restore {name} uses it")
+        lines.append(
+            f"warning: the backup from {newer} is newer; to use it: cube volume restore {name}"
+        )
     tasks, unleased = (
         plans.service_tasks(state, volume_set),
         leases_of_set(state, volume_set).unleased,

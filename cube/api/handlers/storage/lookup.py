@@ -75,8 +75,8 @@ def _refuse_standby_copy(state: ClusterState, name: str) -> None:
                 raise Problem(
                     "refused",
                     f"{name} belongs to the standby of volume {volume}, and Cube cannot open it",
-                    hint=f"docker volume inspect {name}    on {state.name_of_node(node_id)}, shows "
-                    "where its files are; they may be inconsistent\n"
+                    hint=f"docker volume inspect {name}    on {state.name_of_node(node_id)}, to find "
+                    "its files, which may be inconsistent\n"
                     "see docs/guides/recover-data.md#if-the-standbys-copy-was-deleted",
                 )
 
@@ -155,9 +155,7 @@ def require_plain_default(
         f"cube volume restore {reference} --at {one.id[:8]}    ({what}, {format_time(one.at_ms)})"
         for one, what in ((earlier[-1], "its earlier data"), (own[-1], "its newest backup"))
     )
-    detail = (
-        f"volume {name} was recently recreated, so its newest backup may lack the data you want"
-    )
+    detail = f"volume {name} was recently recreated, so its newest backup may not contain the data you want"
     raise Problem("ambiguous", detail, hint="\n".join(hints))
 
 

@@ -96,7 +96,7 @@ async def plan_move(
             "refused",
             f"its node {own} is {status_of(source)}"
             if source
-            else f"it was lost with the former {own}",
+            else f"it was lost with the former node {own}",
             hint=f"cube volume failover {reference}    (uses its standby)"
             if _newer_standby(state, volume_set, data.backup.at_ms if data.backup else 0)
             else f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
@@ -121,7 +121,9 @@ async def plan_move(
     )
     warnings = bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
-        warnings += (f"the move fails unless {task.name} finishes while the data is being copied",)
+        warnings += (
+            f"the move will fail unless {task.name} finishes while the data is being copied",
+        )
     for job in jobs_of_set(state, volume_set):
         moves = {
             (name, at): target.name for job_id, name, at in volume_set.slots if job_id == job.id
@@ -298,7 +300,7 @@ def _standby_warnings(
         return (f"the standby is newer: {rescue}",) if rescue else ()
     return (
         f"the standby on {state.name_of_node(copy.node_id)} is newer, and {describe_copy(copy)}; "
-        f"cube volume failover {choice.reference} loses less data",
+        f"cube volume failover {choice.reference} would lose less data",
     )
 
 

@@ -23,7 +23,7 @@ async def plan_undo(call: Call) -> Reply[ReplacePlan]:
 
 
 async def undo_replacement(call: Call) -> Reply[OperationView]:
-    """Start reverting a volume to its data from before its last restore, import or failover.
+    """Start reverting a volume to its state before the last restore, import or failover.
 
     The path may also name the data that was set aside. The current data is set aside in turn.
     """
@@ -57,7 +57,9 @@ def _plan(
     )
     node, since = state.name_of_node(copy.node_id), format_time(copy.at_ms)
     if state.nodes[copy.node_id].status is not NodeStatus.READY:
-        detail = f"that data is on {node}, which is {status_of(state.nodes[copy.node_id])}"
+        detail = (
+            f"the data to revert to is on {node}, which is {status_of(state.nodes[copy.node_id])}"
+        )
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
     if _is_from_standby(copy):

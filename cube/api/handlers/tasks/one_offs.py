@@ -74,7 +74,7 @@ async def start_one_off(call: Call) -> Reply[TaskView]:
             task, state.nodes.get(task.node_id), state.group_of(task), state.settings.network.range
         )
         return call.json(view, status=201)
-    raise Problem("refused", "the command was started earlier, and its task has been removed")
+    raise Problem("refused", "the command was already started, but its task has since been removed")
 
 
 def _time_limit_ms(given: Duration | None) -> int:
@@ -85,7 +85,7 @@ def _time_limit_ms(given: Duration | None) -> int:
     except ValueError as error:
         raise invalid("time_limit", str(error)) from None
     if not limit_ms:
-        raise invalid("time_limit", "must be more than 0; leave it out to use the group's limit")
+        raise invalid("time_limit", "must be greater than 0; omit it to use the group's limit")
     return limit_ms
 
 
@@ -99,7 +99,7 @@ def _check(body: OneOffBody, group: GroupSpec, count: int) -> None:
         raise Problem("invalid", "a command cannot contain a NUL character")
     if body.entrypoint and group.driver is DriverName.PROCESS:
         raise Problem(
-            "invalid", "only images have an entrypoint; put it at the front of the command"
+            "invalid", "process tasks have no entrypoint; put it at the start of the command"
         )
     if body.slot >= max(count, 1):
-        raise Problem("invalid", f"the highest slot of {body.group} is {max(count - 1, 0)}")
+        raise Problem("invalid", f"slot must be at most {max(count - 1, 0)} for group {body.group}")

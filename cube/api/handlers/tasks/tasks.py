@@ -189,9 +189,9 @@ async def stop_task(call: Call) -> Reply[TaskChanged]:
     if isinstance(row, Unplaced):
         raise Problem(
             "refused",
-            f"{row.name} has no node yet, so there is nothing to stop",
-            hint=f"cube stop {row.job.name} stops the job, cube scale {row.job.name}/{row.group}=N "
-            "changes its count",
+            f"{row.name} is not assigned to a node yet, so there is nothing to stop",
+            hint=f"cube stop {row.job.name} to stop the job, or "
+            f"cube scale {row.job.name}/{row.group}=N to change the number of tasks",
         )
     return _stopped(call, await call.propose(commands.StopTask(row.id), data), row.name)
 
@@ -203,7 +203,7 @@ async def restart_task(call: Call) -> Reply[TaskChanged]:
     if isinstance(row, Unplaced):
         raise Problem(
             "refused",
-            f"{row.name} has no node yet, so there is nothing to restart",
+            f"{row.name} is not assigned to a node yet, so there is nothing to restart",
             hint=f"cube why {row.job.name}",
         )
     proposed = await call.propose(commands.RestartTask(row.id), data)

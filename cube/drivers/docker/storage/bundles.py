@@ -79,7 +79,7 @@ class Bundles:
         image = self._registry.image_at(*bundles.split_source(source))
         try:
             if image is None:
-                raise ValueError("the cluster does not have them")
+                raise ValueError("they are not stored in the cluster")
             layers = parse_manifest(await self._whole(image.manifest), image.media_type).blobs[1:]
             if not layers or layers[0].blob not in image.blobs:
                 raise ValueError("the file list is missing")

@@ -129,7 +129,7 @@ def _stored_file(volume: MountSpec, file: LaunchFile, owner: Owner) -> _Wanted:
 def _bundled(volume: MountSpec, bundle: OpenBundle, owner: Owner) -> Iterator[_Wanted]:
     # A link in a single-file volume would expose the host. See FILE_VOLUME_SUFFIX.
     if bundle.listing.is_file != is_file_volume(volume):
-        message = f"cannot fill volume {volume.source}: file and directory types do not match"
+        message = f"cannot populate volume {volume.source}: file and directory types do not match"
         raise DriverFailed("not_allowed", message, transient=False)
     named = entries_in(volume, volume.target, bundle.listing)
     for entry, original in zip(named, bundle.listing.entries, strict=True):

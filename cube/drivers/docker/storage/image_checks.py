@@ -94,7 +94,9 @@ def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequenc
         if path.startswith(f"{top}/"):
             raise _rejected(f"the volume at {path} is inside the volume at {top}; use only one")
     if (found := _resolve(client, scratch, path)) != path:
-        raise _rejected(f"volume path {path} is a symbolic link to {found}; mount the volume there")
+        raise _rejected(
+            f"volume path {path} is a symbolic link to {found}; mount the volume at that path instead"
+        )
 
 
 def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequence[str]) -> None:

@@ -33,7 +33,7 @@ async def test_sign_in_code_can_be_exchanged_for_the_token_only_once() -> None:
         found = await post(api, "/v1/sign-in", {"code": created["code"]})
         assert found == (200, {"token": VIEWER["Authorization"].partition(" ")[2]})
         status, problem = await post(api, "/v1/sign-in", {"code": created["code"]})
-        assert (status, problem["hint"]) == (409, "cube ui opens a new one")
+        assert (status, problem["hint"]) == (409, "run cube ui to get a new link")
 
 
 @pytest.mark.parametrize("end", ["time", "token"])
