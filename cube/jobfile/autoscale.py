@@ -65,7 +65,7 @@ AUTOSCALE = Section(
         "cpu",
         field="cpu_permille",
         type=_Share(),
-        help="The CPU that a task should use on average, as a fraction of `resources.cpu`.",
+        help="The target average CPU usage per task, as a fraction of `resources.cpu`.",
     ),
     Key(
         "scale_down_after",

@@ -40,7 +40,7 @@ def _hook_section(intro: str) -> Section:
             "working_dir",
             type=ABSOLUTE_PATH,
             nullable=True,
-            help="The directory in which the command starts. Defaults to the container's.",
+            help="The command's working directory. Defaults to the container's.",
             example='"/srv"',
         ),
         Key(

@@ -96,7 +96,7 @@ DOCKER = Section(
         "platform",
         type=Text(PLATFORM, 'write "linux/amd64" or "linux/arm64"'),
         applies=lambda options: bool(options.platform),
-        help="The variant of the image to run. Tasks are placed on nodes that have or emulate "
+        help="The variant of the image to run. Tasks are placed on nodes that run or emulate "
         "that architecture. By default, each node runs the variant for its own architecture.",
         example='"linux/amd64"',
         more="../guides/images.md#arm-and-x86-64",
@@ -158,7 +158,7 @@ DOCKER = Section(
         "hostname",
         type=Text(_TEMPLATE, _TEMPLATE_ACCEPTED),
         nullable=True,
-        help="The container's host name. The default is the same for every task of a slot.",
+        help="The container's host name. By default, it stays the same when the task is replaced.",
         example='"web"',
     ),
     Key(

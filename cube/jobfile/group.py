@@ -53,7 +53,7 @@ from cube.model.job import (
 from cube.model.parsing import signals
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.resources import ASSUMED, Resources
-from cube.model.units import DURATION_MS_MAX, format_duration
+from cube.model.units import DURATION_MS_MAX, exact_size, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
 ENV_NAME_CHARS_MAX = 256
@@ -336,14 +336,15 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
         table.error(
             "cpu_max",
-            f"{cpu_max / 1000:g} is less than cpu = {resources.cpu_milli / 1000:g}",
-            "raise the limit, or reserve less",
+            f"must be at least the reservation ({resources.cpu_milli / 1000:g}), not {cpu_max / 1000:g}",
+            "raise the limit, or lower the reservation",
         )
     if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
         table.error(
             "memory_max",
-            f"{memory_max} bytes is less than memory = {resources.memory_bytes}",
-            "raise the limit, or reserve less",
+            f"must be at least the reservation ({exact_size(resources.memory_bytes)}), "
+            f"not {exact_size(memory_max)}",
+            "raise the limit, or lower the reservation",
         )
     is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN
     if driver is DriverName.DOCKER and is_too_small and table.ok("memory_max"):
@@ -388,7 +389,7 @@ def _reschedule(table: Table, job_type: JobType) -> ReschedulePolicy:
 
 def _check_delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
     if max_delay_ms < delay_ms and table.ok("delay", "max_delay"):
-        table.error("max_delay", "is less than delay", "delay doubles up to max_delay")
+        table.error("max_delay", "must not be less than delay", "raise max_delay, or lower delay")
 
 
 def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> UpdatePolicy:
@@ -418,7 +419,7 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
             group.errors.add(
                 f"{group.at('checks')}[{position}].start_period",
                 f"must be less than update.deadline = {format_duration(spec.deadline_ms)}, "
-                "otherwise an update is rolled back if a task starts slowly",
+                "or a slow start will cause the update to be rolled back",
                 f'set update.deadline = "{format_duration(deadline_ms)}", or remove it',
             )
     table.close(

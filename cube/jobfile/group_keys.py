@@ -78,7 +78,7 @@ RESOURCES = Section(
         type=Cores(),
         default_note="none",
         is_unset=lambda group: group.resources.assumed_cpu_milli,
-        help="The cores reserved for the task. It can use more while they are idle.",
+        help="The CPU cores reserved for the task. It can use more if the node has idle cores.",
         example="0.5",
     ),
     Key(
@@ -120,15 +120,15 @@ RESOURCES = Section(
     Key(
         "pids",
         type=Integer(1, PIDS_MAX),
-        help="The maximum number of processes and threads. With the maximum value, a container "
-        "gets its node's limit.",
+        help="The maximum number of processes and threads. If set to the highest allowed value, "
+        "a container uses the node's limit.",
         process_help=_NEEDS_ROOT,
     ),
     defaults=GroupSpec(resources=ASSUMED),
     in_model_order=False,
     intro="The resources of each task. `cpu`, `memory` and `disk` are reservations: a task runs "
     "only on a node that has room for them. The other keys are limits. Without `cpu` or `memory`, "
-    "Cube assumes 0.1 cores and 64 MiB when it balances nodes and shares out a busy node's "
+    "Cube assumes 0.1 cores and 64 MiB when it balances nodes and divides up a busy node's "
     "resources. These assumed amounts never prevent a task from being placed.",
 )
 
@@ -191,8 +191,8 @@ PORT = Section(
         type=Text(),
         nullable=True,
         help="`127.0.0.1` or `::1` limits `publish` or `host` to programs on the nodes. Any other "
-        "IPv4 address binds `host` to that address, and the task starts only on a node that has "
-        "it.",
+        "IPv4 address binds `host` to that address, and the task starts only on a node with that "
+        "address.",
         process_help=ONLY_CONTAINERS,
         example='"127.0.0.1"',
     ),
@@ -207,7 +207,7 @@ PORT = Section(
     ),
     defaults=PortSpec(),
     intro="A named port on which the program listens. `cube ps` shows its address, and the task "
-    "finds it in `CUBE_PORT_NAME` and `CUBE_ADDR_NAME`.",
+    "can read it from `CUBE_PORT_NAME` and `CUBE_ADDR_NAME`.",
 )
 
 MOUNT = Section(
@@ -368,7 +368,7 @@ CHECK = Section(
     Key(
         "name",
         type=Text(chars_max=NAME_CHARS_MAX),
-        help="The check's name in messages.",
+        help="The name of the check, as shown in messages.",
         example='"ready"',
         default_note="its type",
     ),
@@ -404,13 +404,13 @@ CHECK = Section(
         "timeout",
         field="timeout_ms",
         type=Duration(TIMEOUT_MS_MIN),
-        help="The time after which a check counts as failed.",
+        help="How long a check may take before it counts as failed.",
     ),
     Key(
         "start_period",
         field="start_period_ms",
         type=Duration(),
-        help="The time after the task starts during which failures are ignored.",
+        help="How long failures are ignored after the task starts.",
         example='"10s"',
     ),
     Key(
@@ -431,7 +431,7 @@ CHECK = Section(
     ),
     defaults=CheckSpec(name="", type=CheckType.TCP),
     intro="Health checks, with one table per check. A task is healthy while all of its checks "
-    "pass. Only healthy tasks receive requests and let a rollout continue. Without checks, Cube "
+    "pass. Only healthy tasks receive requests, and rollouts wait for them. Without checks, Cube "
     "uses the image's health check. If there is none, a running task is healthy once it listens "
     "on the ports that the group's other tasks have open.",
 )
@@ -605,7 +605,7 @@ PLACEMENT = Section(
     Key(
         "affinities",
         type=Subtables(AFFINITY, CONSTRAINTS_MAX),
-        help="Conditions that a node should preferably meet.",
+        help="Conditions that make a node preferred, but are not required.",
         example='[{ attribute = "node.labels.zone", value = "a", weight = 50 }]',
     ),
     defaults=Placement(),

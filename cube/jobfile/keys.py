@@ -289,7 +289,7 @@ GROUP = Section(
     Key(
         "aliases",
         type=Texts(ALIASES_MAX, ALIAS, ALIAS_ACCEPTED),
-        help="Additional host names under which other tasks can reach the group.",
+        help="Additional host names by which other tasks can reach the group.",
         example='["database"]',
     ),
     Key(
@@ -340,8 +340,8 @@ GROUP = Section(
     Key(
         "ingress",
         type=Either(Texts(INGRESS_MAX, SITE, _SITE_ACCEPTED), Text(SITE, _SITE_ACCEPTED), str),
-        help="Host names, each with an optional path, at which every node serves the group over "
-        "HTTPS.",
+        help="Host names, each with an optional path. Every node serves the group at these "
+        "addresses over HTTPS.",
         example='["shop.example.com"]',
         more="network.md#sites",
     ),
@@ -372,7 +372,7 @@ GROUP = Section(
         "ingress_sticky_cookie",
         type=Text(COOKIE, 'write a name for the cookie, such as "shop_task"'),
         applies=lambda group: group.ingress_sticky_cookie,
-        help="The name of a cookie that sends all of a visitor's requests to the same task.",
+        help="The name of the cookie used to route all of a visitor's requests to the same task.",
         example='"shop_task"',
         more="network.md#sticky-sessions",
     ),

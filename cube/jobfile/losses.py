@@ -29,7 +29,7 @@ def signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, objec
     signs = []
     if origins_differ(job.origin, origin):
         signs.append(
-            f"v{job.version} came from {describe_origin(job.origin)}, but this run comes from "
+            f"v{job.version} was deployed from {describe_origin(job.origin)}, but you are deploying from "
             f"{describe_origin(origin)}"
         )
     each = [

@@ -73,7 +73,7 @@ MIDDLEWARE = Section(
         ),
         applies=lambda step: step.basic_auth,
         help="Asks for a password. `secret` names the secret that holds the users. The optional "
-        "`user_header` names a request header that gets the user's name.",
+        "`user_header` names a request header that is set to the user's name.",
         example='{ secret = "staging-users" }',
         default_note="no login",
         more="../guides/domains.md#logins-and-allow-lists",
@@ -82,7 +82,7 @@ MIDDLEWARE = Section(
         "redirect_from",
         type=Text(chars_max=REDIRECT_CHARS_MAX),
         nullable=True,
-        help="A regular expression. A request whose whole URL contains a match is redirected. "
+        help="A regular expression. Requests are redirected if it matches any part of the full URL. "
         "Groups, alternatives, simple classes, `^`, `$`, `*`, `+` and `?` are supported.",
         example='"^https://www[.](.*)"',
     ),
@@ -94,7 +94,7 @@ MIDDLEWARE = Section(
             chars_max=REDIRECT_CHARS_MAX,
         ),
         nullable=True,
-        help="The text that replaces the match. `${1}` stands for its first group.",
+        help="The text that replaces the match. `${1}` refers to the first capture group.",
         example='"https://${1}"',
     ),
     Key(
@@ -173,8 +173,8 @@ def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
         if found > limit:
             root.errors.add(
                 "groups",
-                f"the middlewares have {found} {unit}, counted once for each site; the maximum is "
-                f"{limit}",
+                f"the middlewares contain {found} {unit}, counted once for each site; the maximum "
+                f"is {limit}",
                 "use fewer middlewares, or set `sites` to limit each middleware to the sites that "
                 "need it",
             )

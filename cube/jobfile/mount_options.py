@@ -62,9 +62,13 @@ def _check_filesystem(table: Table, mount: MountSpec) -> None:
         table.error("source", "must be the absolute path of a device on the node", hint)
     secret_hint = "store password=… in a secret, and set options_secret to its name"
     if _PASSWORD_IN_SOURCE.match(mount.source):
-        table.error("source", "contains a password, which any viewer could read", secret_hint)
+        table.error(
+            "source", "contains a password, which anyone with read access could see", secret_hint
+        )
     if filesystems.split_credentials(mount.options)[1]:
-        table.error("options", "contains a password, which any viewer could read", secret_hint)
+        table.error(
+            "options", "contains a password, which anyone with read access could see", secret_hint
+        )
     elif flag := filesystems.host_flag(mount.options):
         table.error("options", f"{shown(flag)} applies only to bind mounts", 'write type = "bind"')
     if mount.options_secret and not NAME.fullmatch(mount.options_secret):

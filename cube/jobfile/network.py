@@ -151,7 +151,7 @@ def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     mode = group.docker.network_mode
     if group.internal and (mode or group.driver is DriverName.PROCESS):
         hint = "remove docker.network_mode, and use the docker driver"
-        table.error("internal", "applies only to containers on the network between tasks", hint)
+        table.error("internal", "applies only to containers on the task network", hint)
     if group.partner:
         _check_shared_network(table, group)
     elif mode not in ("", "host"):
@@ -177,9 +177,7 @@ def check_network_conflicts(table: Table, group: GroupSpec) -> None:
 def _check_sites(table: Table, group: GroupSpec) -> None:
     if group.ingress_image_port:
         if group.driver is DriverName.PROCESS or group.docker.network_mode:
-            table.error(
-                "ingress_image_port", "applies only to containers on the network between tasks"
-            )
+            table.error("ingress_image_port", "applies only to containers on the task network")
     elif group.ingress and table.ok("ports") and not site_port(group):
         table.error("ingress", "requires a tcp port named http, or exactly one tcp port")
     if group.ingress_h2c and group.ingress_tls:

@@ -256,7 +256,7 @@ def _first_tcp(task: Table, ports: object) -> str:
         for name, port in ports.items():
             if port["protocol"] == "tcp":
                 return str(name)
-    task.error("HealthCheck", "needs a tcp port", 'expose one in ExposedPorts: {"7777/tcp": {}}')
+    task.error("HealthCheck", "requires a tcp port", 'expose one in ExposedPorts: {"7777/tcp": {}}')
     return ""
 
 

@@ -117,7 +117,7 @@ def _validate_port_check(
             hint = table.errors.name_hint(check.port, ports) or names
             table.error("port", f"the group has no port named {shown(check.port)}", hint)
         elif ports[check.port].protocol is not Protocol.TCP:
-            table.error("port", f"a {check.type.value} check needs a tcp port")
+            table.error("port", f"a {check.type.value} check requires a tcp port")
     if table.has("command"):
         table.error("command", "applies only to exec checks", 'set type = "exec"')
     if check.type is CheckType.TCP and table.has("path"):
@@ -165,11 +165,12 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
             if plain_path(volume.target) != target:
                 table.error("copy_to", "must be the same as target")
         elif is_file_volume(volume) != (plain_path(volume.target) == target):
-            rule = (
-                f"the volume's name must end in {FILE_VOLUME_SUFFIX} if it is a single file, and "
-                "must not otherwise"
+            kind_, must = (
+                ("directory", "must not") if is_file_volume(volume) else ("single-file", "must")
             )
-            table.error("copy_to", rule)
+            table.error(
+                "copy_to", f"the name of a {kind_} volume {must} end in {FILE_VOLUME_SUFFIX}"
+            )
     elif is_file_volume(mount) and not any(volume_at(other.copy_to, [mount]) for other in mounts):
         problem = f"names that end in {FILE_VOLUME_SUFFIX} are reserved for single files"
         table.error("source", problem, "choose another name")
@@ -216,7 +217,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
     if ".." in mount.source.split("/"):
         table.error("source", "must not contain ..")
     if plain_path(mount.target) == "/":
-        table.error("target", "would hide the whole image")
+        table.error("target", "cannot be /, because the mount would hide the image's files")
     if table.ok("type", "source") and table.has("type"):
         _validate_mount_source(table, mount)
         check_mount_options(table, mount)
@@ -247,7 +248,7 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
         table.error(
             "source",
             f"{shown(mount.source)} is not a valid volume name",
-            'a path on the node needs type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
+            'to mount a host path, set type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
         )
     elif mount.type is MountType.VOLUME and mount.source.startswith(VOLUME_PREFIX):
         problem = f"names that begin with {VOLUME_PREFIX} are reserved for project files"

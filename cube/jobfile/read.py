@@ -171,7 +171,7 @@ def _schedule_problem(schedule: str) -> str:
         try:
             CronSim(" ".join(alone), start)
         except (CronSimError, AssertionError, TypeError, ValueError):
-            return f"{shown(schedule)} is not a valid schedule: the {name} cannot be {shown(field)}"
+            return f"{shown(schedule)} is not a valid schedule: invalid {name} {shown(field)}"
     try:
         next(CronSim(schedule, start))
     except (CronSimError, StopIteration):
@@ -251,7 +251,7 @@ def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
     if sum(map(patterns.steps_of, sorted(matched))) > patterns.STEPS_MAX:
         table.errors.add(
             table.path,
-            "have patterns that are too large in total",
+            "have regular expressions whose combined size is too large",
             "use fewer repetitions, or use ==",
         )
 
@@ -260,7 +260,7 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
     """Check that no fixed host port is requested twice in the job."""
     counts = [port.count for group in groups.values() for port in group.ports.values()]
     if sum(count for count in counts if count > 1) > RANGE_PORTS_MAX:
-        problem = f"have more than {RANGE_PORTS_MAX} ports in their ranges"
+        problem = f"have more than {RANGE_PORTS_MAX} ports in port ranges"
         table.errors.add(table.path, problem, "shorten the ranges")
         return
     owners: dict[tuple[int, Protocol], str] = {}
@@ -269,7 +269,7 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
             path = f"{table.at(group_name)}.ports.{port_name}"
             for key, number, hint in (
                 ("host", port.host, "choose another host port"),
-                ("publish", port.publish, "publish another port"),
+                ("publish", port.publish, "publish a different port"),
             ):
                 numbers = port.numbers(number)
                 clash = next((n for n in numbers if (n, port.protocol) in owners), 0)

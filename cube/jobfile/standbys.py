@@ -52,7 +52,7 @@ def _leased(group: GroupSpec, table: Table, declared: DeclaredSet) -> GroupSpec:
         table.error(
             "on_partition",
             f'conflicts with max_loss of volume {min(declared.automatic)}, which requires "stop": '
-            "a task that keeps running on an unreachable node would be a second writer",
+            "a task that keeps running on an unreachable node could keep writing to the volume",
             "remove it",
         )
     if not table.has("lost_after"):

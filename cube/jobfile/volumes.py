@@ -126,8 +126,8 @@ VOLUME = Section(
         "pause_max",
         field="pause_max_ms",
         type=Duration(1),
-        help="A backup or standby round that would freeze the tasks for longer than this fails "
-        f"instead. At most {format_duration(PAUSE_MS_MAX)}.",
+        help="The longest time that a backup or standby copy may freeze the tasks. If it needs "
+        f"longer, it fails. At most {format_duration(PAUSE_MS_MAX)}.",
     ),
     Key(
         "before",

@@ -223,7 +223,7 @@ def _group(
         back_at_ms = after.back_at_ms.get(key)
     notes = ["a volume fails over to its standby"] if failovers else []
     if failovers and not lossy:
-        notes = ["its database fails over to its standby, and loses no commit"]
+        notes = ["its database fails over to its standby without losing commits"]
     if back_at_ms is None:
         if cause := causes.of_volumes(after, job, name):
             notes.append(f"a task stays down, because {cause.reason}")

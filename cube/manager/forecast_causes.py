@@ -41,11 +41,11 @@ _FIXES: dict[str, str] = {
     Obstacle.HELD: _ROOM,
     Obstacle.KEPT: _ROOM,
     Obstacle.PORT: "add a node, or choose another host port in {ports}",
-    Obstacle.CONSTRAINT: "make a second node match (cube node label), or relax {constraints}",
-    Obstacle.PLATFORM: "add a node of the image's architecture, or build the image for {node} too",
+    Obstacle.CONSTRAINT: "label a second node to match (cube node label), or relax {constraints}",
+    Obstacle.PLATFORM: "add a node with the image's architecture, or build the image for {node} too",
     Obstacle.MAX_PER_NODE: "add a node, or raise {max_per_node}",
     Obstacle.DRIVER: "enable or repair the driver on {node} (cube node show {node})",
-    Obstacle.NOT_ALLOWED: "allow the group's privileges on {node} (cube node show {node})",
+    Obstacle.NOT_ALLOWED: "allow the required privileges on {node} (cube node show {node})",
     Obstacle.NOT_READY: "bring {node} back, or add a node",
 }
 
@@ -88,8 +88,8 @@ def replica_fix(job: Job, name: str) -> str:
     if job.spec.type is not JobType.SERVICE or group.at_most_one or group.partner:
         return ""
     if group.count > 1:
-        return "to stay up, spread its tasks over several nodes with cube rebalance"
-    return f"to stay up, set {_key(job, name, 'count')} to 2"
+        return "to avoid downtime, spread its tasks over several nodes with cube rebalance"
+    return f"to avoid downtime, set {_key(job, name, 'count')} to 2"
 
 
 def quorum_fix(after: HostLoss) -> str:
@@ -99,7 +99,7 @@ def quorum_fix(after: HostLoss) -> str:
         return f"bring {listed(names, NAMES_SHOWN_MAX)} back"
     if len(after.state.nodes) < 3:
         return "run at least three nodes"
-    return "three nodes must be voters (cube raft members)"
+    return "make sure that three nodes are voters (cube raft members)"
 
 
 def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool) -> Cause | None:
@@ -114,7 +114,7 @@ def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool
         lease = format_duration(min(one.lost_after_ms for one in leased))
         reason = f"its lease expires after {lease} without a quorum"
     elif _waits_for_lost_standby(after, job, name):
-        reason = "its commits wait for the lost standby until there is a quorum"
+        reason = "commits block on the lost standby until quorum is restored"
     else:
         return None
     return Cause(reason, quorum_fix(after))
@@ -148,7 +148,7 @@ def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
     codes = Counter(node.reasons[0].code for node in nodes if node.reasons)
     if not codes:
         is_waiting = any(why.code == "depends_on" for one in own for why in one.reasons)
-        reason = "it waits for a group that it depends on" if is_waiting else "it is not replaced"
+        reason = "it is waiting for a dependency" if is_waiting else "it is not replaced"
         return Cause(reason, f"cube why {job.name}")
     best = min((node for node in nodes if node.reasons), key=lambda node: len(node.reasons))
     is_evicted = any(task.preempted_by for task in after.state.tasks_of_job(job.id))
@@ -179,7 +179,7 @@ def of_lack(job: Job, name: str, lacked: str) -> Cause:
     """Return the cause for an image or a host path that the other nodes do not have."""
     if lacked.startswith("/"):
         fix = f"create it on the other hosts, or use a volume in {_key(job, name, 'mounts')}"
-        return Cause(f"the node that would take over has no {lacked}", fix)
+        return Cause(f"the node that would take over does not have {lacked}", fix)
     image = lacked.partition("@")[0]
     fix = f"cube image push {image}, and run the job again"
     if job.spec.groups[name].docker.pull == "never":

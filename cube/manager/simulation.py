@@ -151,7 +151,8 @@ class Simulation:
             return False
         outcome = self.do(command)
         if not isinstance(outcome, PlanApplied) or (outcome.refused_count and not outcome.placed):
-            self.cut = "a plan was refused"  # the same plan would be retried forever
+            # The same plan would be retried forever.
+            self.cut = "the plan is incomplete: a scheduling step was rejected"
             return False
         self._placed += outcome.placed
         if self._placed > TASKS_MAX:

@@ -163,7 +163,7 @@ class VoterLoop:
         try:
             await self._log.transfer_leadership(STEP_MS, to or choose_successor(view))
         except Unavailable as error:
-            raise Unavailable(f"leadership was not handed over in time: {error}") from None
+            raise Unavailable(f"leadership was not transferred in time: {error}") from None
 
     async def progress(self) -> tuple[Progress, ...]:
         """Return the leader's view of the other members' progress. May raise Unavailable."""

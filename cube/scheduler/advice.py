@@ -42,7 +42,7 @@ def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
     if task_reason_of(code) in (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING):
         return (
             f"cube logs {task}",
-            f"check groups.{group}.checks in the job file; a slow start needs a longer start_period",
+            f"check groups.{group}.checks in the job file; if the task starts slowly, raise start_period",
         )
     return (f"cube logs {task}",)
 
@@ -52,7 +52,7 @@ def platform_advice(group: str, node_platform: str = "") -> tuple[str, ...]:
     flag = f"--platform {node_platform}" if node_platform else "--platform"
     return (
         f"use an image for the nodes' architecture: cube run --build, or docker build {flag}",
-        f"or emulate it, slowly: set groups.{group}.docker.platform, and install qemu-user-static "
+        f"or use emulation (slow): set groups.{group}.docker.platform, and install qemu-user-static "
         "on the nodes",
     )
 
@@ -70,12 +70,12 @@ def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
         return (
             f"check the name and tag of groups.{group}.image in the job file",
             "cube image push NAME    uploads an image that exists only on your machine",
-            f"a private registry needs a login: groups.{group}.docker.registry_secret",
+            f"for a private registry, set groups.{group}.docker.registry_secret",
         )
     if code == "image_unavailable":
         return (
-            "cube node ls    a node that is down may have it",
-            "if it is lost, push the image and run the job again",
+            "cube node ls    the image may be on a node that is down",
+            "if the image is lost, push it and run the job again",
         )
     if code == PORT_TAKEN:
         return (

@@ -198,7 +198,7 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
         summary = f"the next run is due in {remaining}, at {local_time(spec, decision.wake_at_ms)}"
     active = cron.active
     if active and spec.overlap is Overlap.FORBID:
-        summary += f"; skipped if run {active[0].run} is still active by then (overlap is forbid)"
+        summary += f"; it will be skipped if run {active[0].run} is still active (overlap: forbid)"
     reasons = []
     last = next((run for run in reversed(cron.runs) if run.job_id and not run.active), None)
     if last is not None and last.status is RunStatus.FAILED:

@@ -249,7 +249,7 @@ def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near:
         suggestion = f" (did you mean `{job_name}/{near}`?)" if near else ""
         return f"job {job_name} has no group {group_name}{suggestion}; the group waits for it to be added"
     if other.spec.type is JobType.CRON:
-        return f"job {job_name} is a cron job and is never healthy, so this group never starts"
+        return f"job {job_name} is a cron job and is never healthy, so this group will never start"
     if other.stopped:
         return f"job {job_name} is stopped; the group waits until it is started"
     return ""

@@ -226,7 +226,7 @@ def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[G
         return
     names = ", ".join(_describe_unsettled(group_pass, deployment.version) for group_pass in behind)
     limit = format_duration(max(group_pass.group.update.deadline_ms for group_pass in passes))
-    message = f"no new task became healthy for {limit}; still not healthy: {names}"
+    message = f"no new task became healthy within {limit}; still not healthy: {names}"
     _fail(draft, deployment, message, [group_pass.group for group_pass in behind])
 
 

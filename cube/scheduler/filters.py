@@ -123,7 +123,7 @@ def driver(selector: NodeSelector, node: Node) -> Reason | None:
     name = selector.driver
     info = node.facts.drivers.get(name)
     if info is None:
-        hint = f'its operator can set [drivers.{name}] enabled = "on"'
+        hint = f'to enable it, set [drivers.{name}] enabled = "on" on the node'
         return Reason(Obstacle.DRIVER, f"no {name} driver: {hint}", name, "none")
     if info.healthy:
         return None
@@ -402,7 +402,7 @@ def describe_obstacle(code: Obstacle, nodes: str, count: int = 1) -> str:
         case Obstacle.NOT_ALLOWED:
             return f"not allowed on {nodes}"
         case Obstacle.MAX_PER_NODE:
-            return f"limit of tasks per node reached on {nodes}"
+            return f"per-node task limit reached on {nodes}"
         case Obstacle.REJECTED_HERE:
             return f"{nodes} rejected it recently"
         case Obstacle.NOT_READY:

@@ -551,7 +551,7 @@ class GroupPass:
         room = max(0, limit - sum(not task.ended for task in self.tasks))
         numbers = sorted((*self.fresh, *self.empty))
         if later := tuple(numbers[room:]):
-            detail = f"without a reservation in `resources`, {limit} run at a time"
+            detail = f"tasks without a reservation in `resources` run {limit} at a time"
             self.draft.waiting.append(Waiting(self.name, later, WaitCause.TURN, 0, detail))
             self.fresh = [number for number in numbers[:room] if number not in self.empty]
             self.empty = {one: self.empty[one] for one in numbers[:room] if one in self.empty}

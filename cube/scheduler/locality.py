@@ -289,7 +289,7 @@ def unavailable_reason(node: Node) -> str:
     if node.status is not NodeStatus.READY:
         return f"is {node.status.value}"
     if node.engine_down_at_ms:
-        return "has lost its Docker Engine"
+        return "cannot reach Docker Engine"
     if node.drain_deadline_ms is not None:
         return "is being drained"
     return "" if node.eligible else "is cordoned"

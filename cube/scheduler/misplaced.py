@@ -94,7 +94,7 @@ class MisplacedTasks:
                 self._moving[task.id] = obstacle
                 return True
             left = format_duration(until_ms - draft.now_ms)
-            stay_reason = f"moved a moment ago; the next move is possible in {left}"
+            stay_reason = f"moved recently; can move again in {left}"
             draft.wake(until_ms)
         draft.misplaced.append(Misplaced(task, obstacle, stay_reason))
         return False

@@ -66,7 +66,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     if is_reachable and paths:
         messages.append(
             f"{listed(paths, PATHS_MAX)}: on nodes outside the task network, the "
-            "site's port is also open on a free port of the host, without HTTPS"
+            "site is also exposed on a dynamic host port, without HTTPS"
         )
     for group_name, group in groups:
         for name, port in sorted(group.ports.items()):

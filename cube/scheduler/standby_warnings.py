@@ -58,9 +58,9 @@ def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) ->
     )
     if not has_two_hosts(suitable):
         groups = listed(declared.groups, NAMES_SHOWN_MAX)
-        yield f"no second host can run {groups}, so there is no standby until one can"
+        yield f"no second host can run {groups}, so there is no standby yet"
     if borrowed := borrowed_volumes(state, spec.name, declared.volumes):
-        yield f"volume {borrowed[0]} is only granted to this application, so its owner controls its standby"
+        yield f"volume {borrowed[0]} belongs to another application, which controls its standby"
 
 
 def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:
@@ -79,7 +79,7 @@ def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> It
         ]
         groups += [other.groups[name] for one in shared for name in one.groups]
         if not shared:
-            yield f"job {other.name} has no max_loss, so a volume that it shares fails over only manually"
+            yield f"job {other.name} has no max_loss, so its shared volume must be failed over manually"
     slowest = max(groups, key=stopped_within_ms)
     bound_ms = -(-(max_loss_ms + stopped_within_ms(slowest)) // 1000) * 1000  # rounded up
     terms = {

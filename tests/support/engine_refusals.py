@@ -35,7 +35,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
         for same in ("/d", "/d/", "//d", "/./d/.")
     ],
     *[
-        (f'mounts = [{{ type = "tmpfs", target = "{root}" }}]', "mounts[0].target", "whole image",
+        (f'mounts = [{{ type = "tmpfs", target = "{root}" }}]', "mounts[0].target", "cannot be /",
          _mounts(root))
         for root in ("/", "//", "/.")
     ],

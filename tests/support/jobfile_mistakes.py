@@ -61,11 +61,11 @@ ONE_ERROR = [
         for schedule, why in [
             ("* * * *", "4 fields"),
             ("* * * * * *", "6 fields"),
-            ("61 * * * *", 'the minute cannot be "61"'),
-            ("0 24 * * *", 'the hour cannot be "24"'),
-            ("0 0 1L,2 * *", 'the day of the month cannot be "1L,2"'),
-            ("0 0 1 JANUARY *", 'the month cannot be "JANUARY"'),
-            ("* * * * 5L/2", 'the day of the week cannot be "5L/2"'),
+            ("61 * * * *", 'invalid minute "61"'),
+            ("0 24 * * *", 'invalid hour "24"'),
+            ("0 0 1L,2 * *", 'invalid day of the month "1L,2"'),
+            ("0 0 1 JANUARY *", 'invalid month "JANUARY"'),
+            ("* * * * 5L/2", 'invalid day of the week "5L/2"'),
             ("0 0 30 2 *", "that date does not exist"),
             ("nightly", "1 fields, not 5 write minute, hour, day, month and weekday"),
             ("", "must not be empty"),
@@ -258,7 +258,7 @@ ONE_ERROR = [
     (
         GROUP + "resources = { memory = '2GiB', memory_max = '1GiB' }",
         "groups.g.resources.memory_max",
-        "less than memory",
+        "must be at least the reservation",
     ),
     (
         GROUP + "resources = { memory = '1MiB', memory_max = '1MiB' }",
@@ -407,7 +407,7 @@ ONE_ERROR = [
         CHECK.replace("target = 80", "protocol = 'udp'\nports.http.target = 80")
         + 'type = "tcp"\nport = "http"',
         "groups.g.checks[0].port",
-        "needs a tcp port",
+        "requires a tcp port",
     ),
     (
         CHECK + 'type = "tcp"\nport = "http"\nname = "a"\n'

@@ -43,7 +43,7 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         return view.make(
             slots,
             ExplanationKind.WAITING,
-            f"{count} to be placed next: {detail}",
+            f"{count} will be placed next: {detail}",
             reasons=[Reason("preemption", detail)],
             nodes=explained,
         )
@@ -240,14 +240,14 @@ def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
             hints = tuple(restore_hints(view, slots))
             if wait.until_ms:
                 is_new = not any(number in view.slots for number in slots)
-                prefix = f"{count} {are} waiting, {left} at most"
+                prefix = f"{count} {are} waiting for up to {left}"
                 if not is_new:  # with hints, the slots then go on to wait for their volumes
-                    ending = "the lease ends" if hints else "replacements start"
+                    ending = "the lease expires" if hints else "replacements start"
                     prefix = f"{count} lost; {ending} within {left}"
                 summary = f"{prefix}: {detail}"
         case WaitCause.RETURNING:
             summary = (
-                f"{count} lost; their node is back and has {left} to report them still running"
+                f"{count} lost; their node is back and has {left} to confirm they are still running"
             )
             have = left
         case WaitCause.ROLLOUT:
@@ -337,7 +337,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
     failure, name = view.last_failure(failed, LAST), view.task_name(failed)
     hints = [*advice(failure, view.name, name)]
     if all(stays_ended(view.group, last[number]) for number in failed):
-        summary = f"{task_count(failed)} failed, not started again: {failure_text(failure)}"
+        summary = f"{task_count(failed)} failed and will not be restarted: {failure_text(failure)}"
         limit = Reason("restart_policy", 'the restart policy is "never"')
         if all(last[number].reason == TaskReason.TIME_LIMIT for number in failed):
             limit = Reason("time_limit", "a task that exceeds its time_limit is not retried")
@@ -346,7 +346,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
         summary = f"gave up on {task_count(failed)}: {failure_text(failure)}"
         attempts = str(view.group.reschedule.attempts)
         limit = Reason("attempts", "no reschedule attempts left", have=attempts)
-        hints.append("correct the job and run it again")
+        hints.append("fix the job and run it again")
     yield view.make(
         failed,
         ExplanationKind.FAILING,
@@ -411,7 +411,7 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
         case StopReason.RUN_REPLACED:
             return "replaced by a newer run"
         case StopReason.RUN_OVER:
-            return "its run is over"
+            return "its run has ended"
         case StopReason.PARTNER_MOVED:
             return "the task whose network it uses has moved"
         case StopReason.VOLUME_MOVED:

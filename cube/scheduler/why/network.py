@@ -59,7 +59,7 @@ def _ports(
                 f"port {port.publish} does not reach {name} on {node_names}: another program uses it "
                 f"there{users}"
             )
-            hint = f"stop that program on {node_names}, or publish another port"
+            hint = f"stop that program on {node_names}, or publish a different port"
             yield _explanation(job, name, summary, hint)
 
 
@@ -84,7 +84,7 @@ def _unresolvable_names(
             if other_name in (at, *spec.aliases) and own_networks.isdisjoint(other_networks):
                 network = sorted(other_networks)[0]
                 summary = (
-                    f"{name} cannot resolve {other_name}.{other.name}: they have no common network"
+                    f"{name} cannot resolve {other_name}.{other.name}: they do not share a network"
                 )
                 quoted_networks = ", ".join(
                     f'"{network_name}"' for network_name in (*sorted(own_networks), network)

@@ -207,7 +207,7 @@ def _pulling(view: GroupView, pulls: list[AwaitedPull]) -> Explanation:
     image = (view.job.spec_of(first.version) or view.job.spec).groups[view.name].image
     pulling = f"pulling {image} on {nodes}"
     kept = "the old version" if first.reason is StopReason.UPDATE else first.task.name
-    summary = f"{pulling}; {kept} keeps running meanwhile"
+    summary = f"{pulling}; {kept} keeps running in the meantime"
     if first.failure:
         until = " until the drain's deadline" if first.reason is StopReason.DRAIN else ""
         summary = f"{kept} keeps running{until}; on {nodes}: {first.failure.message}"

@@ -42,7 +42,7 @@ def shared_hosts(
                     f"({listed(_labels(job, here), NAMES_SHOWN_MAX)})"
                 )
                 if is_majority and quorum in evident:
-                    reason += ", so they have no majority without it"
+                    reason += ", so losing that node would break their quorum"
                 elif is_majority:
                     reason += ", which matters only if they form a quorum"
                     is_majority = False
@@ -71,7 +71,7 @@ def shared_after(state: ClusterState, job: Job, moves: Mapping[Member, str]) -> 
                     yield (
                         f"{job.name}: {len(here)} of {size} peers will share {node} "
                         f"({listed(here, NAMES_SHOWN_MAX)})"
-                        + (", so they will have no majority without it" if is_majority else "")
+                        + (", so losing that node would break their quorum" if is_majority else "")
                     )
 
 
@@ -119,7 +119,7 @@ def _obstacle(
     if all(counts[one.id] + 1 >= count for one in state.nodes.values() if one.accepts_tasks):
         is_closed = not all(one.accepts_tasks for one in state.nodes.values())
         first = "make another node available (cube node ls)" if is_closed else "add a node"
-        return f"{first}; cube why {job.name} then shows what to move"
+        return f"{first}; then run cube why {job.name} to see what to move"
     if any(group.placement.constraints for group in groups):
         return "relax their placement constraints, or make another node match them"
     if any(mount.create for group in groups for mount in group.mounts):

@@ -32,7 +32,7 @@ _BLOCKERS = {
     Blocker.NO_LEASE: "{detail} has no lease, and may still be running",
     Blocker.UNACKNOWLEDGED: "an earlier failover has not been acknowledged (cube volume ack {name})",
     Blocker.TOO_OLD: "the copy is more than max_loss ({max_loss}) behind",
-    Blocker.SHUT_DOWN: "the host was shut down on purpose, and has writes that the copy lacks",
+    Blocker.SHUT_DOWN: "the host was shut down deliberately and has writes that were not copied",
     Blocker.GAVE_UP: "an attempt failed or was cancelled (cube volume history {name})",
     Blocker.TARGET_UNFIT: "the standby's node cannot run the tasks: {detail}",
     Blocker.IMAGE_DIFFERS: "the standby's node would run a different image named {detail}",
@@ -106,11 +106,17 @@ def failover_hint(state: ClusterState, watched: WatchedSet) -> tuple[str, str]:
         return f"cube volume history {reference}", "shows the failover's progress"
     if is_gone(state, watched.copy.node_id):
         holder = state.name_of_node(watched.copy.node_id)
-        return f"cube volume history {reference}", f"lists backups, as a failover needs {holder}"
+        return (
+            f"cube volume history {reference}",
+            f"lists backups (no failover while {holder} is down)",
+        )
     if watched.in_sync:
-        return f"cube volume failover {reference}", "loses nothing, as the standby is in sync"
+        return f"cube volume failover {reference}", "loses no data because the standby is in sync"
     if is_last_copy(state, watched.volume_set.node_id, watched.copy):
-        return f"cube volume failover {reference}", "loses nothing, as the host sent a last copy"
+        return (
+            f"cube volume failover {reference}",
+            "loses no data because the host sent a final copy",
+        )
     since = format_time(watched.copy.at_ms)
     return f"cube volume failover {reference}", f"loses all writes after {since}"
 
@@ -140,7 +146,7 @@ def _describe_unfit(state: ClusterState, watched: WatchedSet, now_ms: int) -> st
     remedy = " and ".join(reopening_commands(target)) or f"make room on {target.name}"
     return (
         f"the volume cannot fail over to {target.name} ({reasons[0].message}), and no other host "
-        f"can take the standby; {remedy}, or add a node"
+        f"can hold the standby; {remedy}, or add a node"
     )
 
 
@@ -163,7 +169,7 @@ def _home_status(state: ClusterState, watched: WatchedSet) -> str:
     node_id = watched.volume_set.node_id
     if node_id not in state.nodes:
         return "has been removed"
-    return "is down" if is_gone(state, node_id) else "has lost its Docker Engine"
+    return "is down" if is_gone(state, node_id) else "cannot reach Docker Engine"
 
 
 def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:

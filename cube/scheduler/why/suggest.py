@@ -284,7 +284,7 @@ class _Search:
                 )
                 yield from self._change(self._with_placement(constraints=written), description, 100)
             description = (
-                f"{self.path}.placement.constraints: without {format_condition(constraint)}"
+                f"{self.path}.placement.constraints: remove {format_condition(constraint)}"
             )
             yield from self._change(without, description, 300)
 

@@ -100,7 +100,7 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
     chosen = f"{name}@{node}" if is_ambiguous else name
     backup = state.storage.data_of(volume.node_id, name).backup
     if backup is None:
-        return f"cube volume history {chosen}    no backup is known; this checks the repository"
+        return f"cube volume history {chosen}    checks the repository for backups (none known yet)"
     age = format_duration(max(1000, view.now_ms - backup.at_ms))
     hint = f"cube volume restore {chosen}    loses all writes since its backup"
     if (

@@ -92,7 +92,7 @@ def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_de
     bad = service("bad", image=image, update={**update, "deadline": "3s"})
     deployment = wait_for_deployment(shop, submit(shop, bad))
     assert deployment["status"] == "rolled_back"
-    assert "no new task became healthy for 3s" in deployment["message"]
+    assert "no new task became healthy within 3s" in deployment["message"]
     assert "ghost:1" in deployment["message"]
     assert {task_identity(task) for task in shop.serving(JOB, COUNT)} == before
 

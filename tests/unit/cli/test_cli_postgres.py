@@ -128,7 +128,7 @@ def test_lossless_failover_is_a_note_that_needs_no_acknowledgement() -> None:
     sync(cluster)
     cluster.down("a")
     assert (
-        "loses nothing, as the standby is in sync"
+        "loses no data because the standby is in sync"
         in standby_warnings(cluster.state, cluster.now_ms)[0]
     )
     cluster.fail_over()
@@ -147,7 +147,7 @@ def test_forecast_follows_the_standby_into_and_out_of_sync() -> None:
     cluster.now_ms += 3_600_000
     assert (fate(cluster).outcome, fate(cluster).loses_ms) == ("comes_back", None)
     assert fate(cluster, "b").outcome == "stays_up"
-    assert "its commits wait" in fate(cluster, "b", silent="c").reason
+    assert "commits block on the lost standby" in fate(cluster, "b", silent="c").reason
     release(cluster)
     assert fate(cluster).reason == "the standby of volume data is not in sync: b is catching up"
 

@@ -119,7 +119,7 @@ def test_minimal_single_task_json_gets_a_default_name_and_resources() -> None:
         ({"PortBindings": {"7777/tcp": "70000"}}, "PortBindings", "65535"),
         ({"ExposedPorts": {"70000/tcp": {}}}, "ExposedPorts", "65535"),
         ({"HealthCheck": "health"}, "HealthCheck", "not accepted"),
-        ({"ExposedPorts": {}, "PortBindings": {}}, "HealthCheck", "needs a tcp port"),
+        ({"ExposedPorts": {}, "PortBindings": {}}, "HealthCheck", "requires a tcp port"),
         ({"State": 3}, "State", "DELETE /tasks/{id}"),
     ],
 )  # fmt: skip

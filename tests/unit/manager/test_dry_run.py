@@ -94,7 +94,7 @@ def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
     large = web(3, resources=Resources(5000, 1, 0))
     effect = only_effect(plan(cluster, large))
     assert effect.groups == {"g": GroupEffect(unplaced=1)}
-    assert "no new task became healthy for 5m" in effect.fails
+    assert "no new task became healthy within 5m" in effect.fails
     assert effect.fails.endswith("back to version 1")
     assert only_effect(plan(cluster, web(3, command=("two",)))).fails == ""
 

@@ -143,7 +143,7 @@ def test_job_on_a_survivor_stays_down_if_a_displaced_job_preempts_it() -> None:
     [
         ("abc", "", True, ""),
         ("b", "", True, ""),
-        ("a", "", False, "three nodes must be voters (cube raft members)"),
+        ("a", "", False, "make sure that three nodes are voters (cube raft members)"),
         ("abc", "c", False, "bring c back"),
     ],
 )
@@ -278,7 +278,7 @@ def test_fix_for_a_compose_job_uses_the_keys_of_compose_files(image: str, option
     for name in spec.groups:
         cluster.assign("web", name, [0], "a")
     app, db = host(cluster).jobs[0].groups
-    assert app.fix == "to stay up, set services.app.deploy.replicas to 2"
+    assert app.fix == "to avoid downtime, set services.app.deploy.replicas to 2"
     assert db.fix == f"add x-cube: {{{options}}} to the volume in the compose file"
 
 

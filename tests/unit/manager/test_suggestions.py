@@ -116,7 +116,7 @@ def test_why_command_suggests_relaxing_or_removing_a_constraint_or_making_a_node
     assert suggestions_for(cluster) == [
         "in the job file: groups.g.placement.constraints: node.labels.disk == ssd → "
         "node.labels.disk in [ssd, hdd]",
-        "in the job file: groups.g.placement.constraints: without node.labels.disk == ssd",
+        "in the job file: groups.g.placement.constraints: remove node.labels.disk == ssd",
         "cube node label n disk=ssd",
         ADD_NODE_HINT.format("0.1 cores and 64MiB of memory") + " --label disk=ssd",
     ]

@@ -50,7 +50,7 @@ def test_job_with_an_unsupported_regex_in_a_constraint_is_rejected(
 def test_combined_size_of_all_regexes_in_a_job_is_limited() -> None:
     large = "((a?){9}){8}"
     parse_tree(tree(*[large] * 9))  # identical patterns count only once
-    with pytest.raises(BadConfig, match="too large in total"):
+    with pytest.raises(BadConfig, match="combined size is too large"):
         parse_tree(tree(*[f"{large}{number}" for number in range(9)]))
 
 

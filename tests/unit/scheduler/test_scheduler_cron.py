@@ -207,7 +207,7 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     assert cluster.runs[-1].scheduled_at_ms == cluster.now_ms
     assert cluster.runs[-1].message == "run 1 has not ended, and overlap is forbid"
     (waiting,) = explain(cluster.state, cluster.now_ms, "nightly")
-    assert "skipped if run 1 is still active by then" in waiting.summary
+    assert "skipped if run 1 is still active (overlap: forbid)" in waiting.summary
     assert waiting.reasons[0].message.startswith("3 scheduled runs were skipped")
     cluster.finish(1)
     cluster.after(MINUTE_MS)

@@ -152,7 +152,8 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     names = ("nightly/g", "seed/laod", "seed/load", "later/x", "web/other")
     spec = job("web", {"g": group(depends_on=names), "other": group()})
     assert dependencies.warnings(cluster.state, spec) == [
-        "groups.g.depends_on: job nightly is a cron job and is never healthy, so this group never starts",
+        "groups.g.depends_on: job nightly is a cron job and is never healthy, "
+        "so this group will never start",
         "groups.g.depends_on: job seed has no group laod (did you mean `seed/load`?); "
         "the group waits for it to be added",
         "groups.g.depends_on: there is no job later yet; the group waits for it to be created",

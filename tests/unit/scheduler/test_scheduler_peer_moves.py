@@ -175,7 +175,7 @@ def test_plan_of_a_drain_names_the_awaited_peer_and_the_shared_node() -> None:
     effects = dry_run(cluster.state, cluster.now_ms, c.SetDrain(node.id, 60_000)).jobs
     waits, shares = drain_warnings(cluster.state, node, effects)
     assert waits.startswith("the drain will wait: db.etcd1.0 is not ready")
-    assert shares.startswith("db: 2 of 3 peers will share") and "no majority" in shares
+    assert shares.startswith("db: 2 of 3 peers will share") and "break their quorum" in shares
 
 
 def commands(**lines: str) -> Groups:
@@ -206,4 +206,4 @@ def test_lost_majority_is_claimed_only_with_evidence_of_a_quorum(
     found = cluster.state.job_named("db")
     assert found is not None
     ((_, view),) = shared_hosts(cluster.state, found, cluster.now_ms)
-    assert view.is_majority == is_quorum == ("no majority" in view.reason)
+    assert view.is_majority == is_quorum == ("break their quorum" in view.reason)

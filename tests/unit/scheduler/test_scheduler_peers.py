@@ -331,7 +331,9 @@ def remarks(cluster: Quorum) -> list[tuple[str, ...]]:
 
 def test_peers_on_one_node_are_reported_with_the_move_that_separates_them() -> None:
     cluster = Quorum().deploy(members(placement=on("a")))
-    summary = "3 of 3 peers share a (etcd1, etcd2, etcd3), so they have no majority without it"
+    summary = (
+        "3 of 3 peers share a (etcd1, etcd2, etcd3), so losing that node would break their quorum"
+    )
     relax = "relax their placement constraints, or make another node match them"
     assert remarks(cluster) == [(summary, relax)]
     assert remarks(cluster.deploy(members())) == [(summary, "cube volume move etcd3 b")]

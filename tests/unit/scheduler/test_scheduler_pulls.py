@@ -133,7 +133,7 @@ def test_slow_pull_is_explained_and_does_not_count_against_the_deadline() -> Non
     cluster.now_ms += 900_000
     cluster.settle()
     [found] = explain(cluster.state, cluster.now_ms, "web")
-    assert found.summary == "pulling app:2 on a; the old version keeps running meanwhile"
+    assert found.summary == "pulling app:2 on a; the old version keeps running in the meantime"
     pulled(cluster, old)
     cluster.roll()
     assert cluster.deployment().version == 2
@@ -368,7 +368,7 @@ def test_renamed_group_runs_until_its_successor_has_the_image(
     old, cluster.pulls = cluster.live("web")[0], False
     cluster.submit(job("web", {"h": app("app:2", **shared)}))
     cluster.roll(900_000)  # longer than the update's deadline
-    assert "pulling app:2 on a; web.g.0 keeps running meanwhile" in summaries(cluster)
+    assert "pulling app:2 on a; web.g.0 keeps running in the meantime" in summaries(cluster)
     answer(cluster, old, **(MISSING if fails else {}))
     cluster.roll()
     assert are_running(cluster, [old]) is fails

@@ -38,7 +38,7 @@ def test_failed_task_is_not_restarted_when_restart_policy_is_never(type_: JobTyp
     assert found is not None
     assert slots_of_job(cluster.state, found).groups["once"].failed == 1
     [explanation] = explain(cluster.state, cluster.now_ms, "shop")
-    assert explanation.summary == "1 task failed, not started again: exited (exit code 3)"
+    assert explanation.summary == "1 task failed and will not be restarted: exited (exit code 3)"
     cluster.do(c.RestartJob("shop"))
     cluster.settle()
     assert len(cluster.live("shop", "once")) == 1, "somebody asked for it"

@@ -88,4 +88,4 @@ def test_standby_that_fails_with_its_homes_engine_names_the_home() -> None:
     assert "Docker on a is down" in warning
     give_up(cluster)
     (warning,) = standby_warnings(cluster.state, cluster.now_ms)
-    assert "a, has lost its Docker Engine" in warning and "cube volume failover data" in warning
+    assert "a, cannot reach Docker Engine" in warning and "cube volume failover data" in warning

@@ -69,7 +69,7 @@ async def test_shutdown_waits_while_a_last_copy_can_come_and_fails_over_only_wit
     await asyncio.wait_for(preparing, wait_s_max)
     host.down("a")
     assert failover_outlook(host.state, host.volume_set(), host.now_ms).blocker == blocker
-    assert ("loses nothing" in standby_warnings(host.state, host.now_ms)[0]) == (blocker is None)
+    assert ("loses no data" in standby_warnings(host.state, host.now_ms)[0]) == (blocker is None)
 
 
 def test_node_without_a_leader_names_the_tasks_that_its_lease_stops() -> None:

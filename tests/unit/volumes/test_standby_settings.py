@@ -105,7 +105,7 @@ def test_application_cannot_start_a_standby_of_a_volume_that_is_only_granted_to_
     )
     guest = replace(named("guest", AUTOMATIC, "data", "own"), volumes={"own": AUTOMATIC})
     assert combined(cluster, database(options=Options()), guest)[:2] == (0, 0)
-    assert "volume data is only granted" in str(warnings(cluster.state, guest))
+    assert "volume data belongs to another application" in str(warnings(cluster.state, guest))
 
 
 def test_max_loss_without_a_lease_is_rejected() -> None:
@@ -156,7 +156,7 @@ def test_constraints_that_leave_one_host_cause_a_warning() -> None:
     )
     spec = database(options=MANUAL, placement=placement)
     assert warnings(Cluster("a", "b").state, spec) == [
-        "volumes.data.standby: no second host can run g, so there is no standby until one can"
+        "volumes.data.standby: no second host can run g, so there is no standby yet"
     ]
 
 

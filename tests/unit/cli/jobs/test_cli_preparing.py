@@ -75,7 +75,9 @@ async def test_other_project_that_changes_only_a_secret_needs_confirmation(tmp_p
             (directory / "key").write_text(secret)
             (directory / "compose.yaml").write_text(text)
             done = await cube(api, "run", "--detach", "compose.yaml", cwd=directory)
-            assert (done.code, "this run comes from" in done.err) == (code, code == USAGE), done.err
+            assert (done.code, "you are deploying from" in done.err) == (code, code == USAGE), (
+                done.err
+            )
 
 
 @pytest.mark.usefixtures("release")

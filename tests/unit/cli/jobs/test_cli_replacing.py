@@ -68,7 +68,10 @@ async def test_replacing_a_job_defined_in_a_file_with_an_ad_hoc_command_needs_co
         await submit_front(api, tmp_path)
         code, err = await run(api, "--name", "front", "--", "sleep", "9")
         assert code == USAGE
-        assert "v1 came from files in shop/deploy, but this run comes from a command line" in err
+        assert (
+            "v1 was deployed from files in shop/deploy, but you are deploying from a command line"
+            in err
+        )
         assert "this run removes group web" in err
         assert "cube update front -- sleep 9" in err
         assert newest(api).version == 1
@@ -90,11 +93,14 @@ async def test_project_does_not_replace_another_project_with_the_same_directory_
         assert (await run(api, files[0]))[0] == OK
         code, err = await run(api, files[1])
         assert code == USAGE
-        assert "came from files in shop/deploy, but this run comes from files in blog/deploy" in err
+        assert (
+            "was deployed from files in shop/deploy, but you are deploying from files in blog/deploy"
+            in err
+        )
         assert "--project NAME" in err
         planned, err = await cube(api, "plan", files[1])
         assert planned == FAILED
-        assert "warning: v1 came from files in shop/deploy" in err
+        assert "warning: v1 was deployed from files in shop/deploy" in err
         assert newest(api, "deploy").version == 1
 
 

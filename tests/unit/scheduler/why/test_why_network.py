@@ -50,7 +50,7 @@ def test_why_command_reports_an_environment_variable_that_names_a_service_on_ano
         for explanation in explain(cluster.state, 0, "blog")
         if explanation.kind == "network"
     ]
-    assert explanation.summary == "web cannot resolve database.shop: they have no common network"
+    assert explanation.summary == "web cannot resolve database.shop: they do not share a network"
     assert explanation.suggestions == ('in the job file: groups.web.networks = ["blog", "shop"]',)
     cluster.submit(job("blog", {"web": container(env=env, networks=("blog", "shop"))}))
     assert network_summaries(cluster, "blog") == []
