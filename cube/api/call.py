@@ -611,7 +611,7 @@ def _query(request: web.Request, route: Route) -> Mapping[str, str]:
                 )
             raise Problem("unknown_parameter", f"unknown parameter {name[:64]!r}", hint=hint)
         if name in query:
-            raise Problem("bad_parameter", f"{name} is given more than once")
+            raise Problem("bad_parameter", f"{name} is specified more than once")
         query[name] = value
     return query
 

@@ -25,7 +25,7 @@ def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: s
     if not sys.stdin.isatty():
         raise CommandError(
             USAGE,
-            f"there is no terminal to ask whether to {action}",
+            f"confirmation is required to {action}, but there is no terminal",
             "\n".join(consequences),
             hint or "the same command with --yes",
         )

@@ -133,7 +133,7 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
     if not sys.stdin.isatty():
         raise CommandError(
             USAGE,
-            "there is no terminal to ask whether this is your cluster",
+            "cannot confirm that this is your cluster without a terminal",
             hint=f"cube login {address} --fingerprint {digits}    after you have verified "
             "the fingerprint",
         )

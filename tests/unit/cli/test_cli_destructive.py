@@ -257,9 +257,7 @@ async def test_destructive_command_without_a_terminal_exits_with_code_2_and_chan
 ) -> None:
     before = scene.contents()
     done = await scene.run(f"{command} {ASKS[command]}")
-    assert (done.code, "there is no terminal to ask whether to" in done.err) == (USAGE, True), (
-        done.err
-    )
+    assert (done.code, "there is no terminal" in done.err) == (USAGE, True), done.err
     assert "--yes" in done.err
     assert scene.contents() == before
 

@@ -97,7 +97,7 @@ async def test_import_sends_the_plain_archive_to_the_volumes_node_and_sets_the_d
         ("import data.cube-original {file}", 5, "a volume name must consist of"),
         ("import fresh {file} --node n9", 4, "there is no node n9"),
         ("export dat {file}.new", 4, "did you mean data?"),
-        ("export data {file}", 2, "no terminal to ask whether to replace"),
+        ("export data {file}", 2, "confirmation is required to replace"),
         ("export data {file.parent}", 2, "is not an empty directory"),
         ("export data {file}.zst", 2, "cannot write an archive in the format"),
         ("export data {file}.missing/out.tar", 1, "no such file"),
