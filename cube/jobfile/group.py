@@ -336,14 +336,13 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
     if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
         table.error(
             "cpu_max",
-            f"must be at least the reservation ({resources.cpu_milli / 1000:g}), not {cpu_max / 1000:g}",
+            f"{cpu_max / 1000:g} is less than cpu = {resources.cpu_milli / 1000:g}",
             "raise the limit, or lower the reservation",
         )
     if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
         table.error(
             "memory_max",
-            f"must be at least the reservation ({exact_size(resources.memory_bytes)}), "
-            f"not {exact_size(memory_max)}",
+            f"{exact_size(memory_max)} is less than memory = {exact_size(resources.memory_bytes)}",
             "raise the limit, or lower the reservation",
         )
     is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN

@@ -86,7 +86,7 @@ async def test_standby_is_offered_before_a_round_has_noticed_the_loss() -> None:
     assert_has_steps(why(world), second)
     async with served(world) as api:
         asked = await cube(api, "volume failover data")
-    assert "whether to fail over" in asked.err and second in asked.err, asked.err
+    assert "required to fail over" in asked.err and second in asked.err, asked.err
 
 
 def test_failed_move_offers_no_standby_if_there_is_none() -> None:

@@ -126,7 +126,7 @@ def test_every_registered_command_exists_and_has_help_text() -> None:
         (["ps", "--timeout", "soon"], 2, "--timeout"),
         (["--addr", "ftp://x", "ps"], 2, "--addr"),
         (["run"], 2, "nothing to run"),
-        (["run", "no-such-file.toml"], 4, "no file"),
+        (["run", "no-such-file.toml"], 4, "no such file"),
         (["run", "a.toml", "b.toml"], 2, "expected one file"),
         (["run", "--image", "Bad Image"], 2, "image"),
         (["run", "--memory", "lots", "--", "sleep", "1"], 2, "not a size"),

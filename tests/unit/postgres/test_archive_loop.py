@@ -54,7 +54,7 @@ class Store:
         return Archive(tuple(self.bases), tuple(self.pieces))
 
     async def upload(self, piece: Piece, files: Sequence[str]) -> None:
-        while self.is_locked:
+        while self.is_locked:  # noqa: ASYNC110 (restic polls too)
             await asyncio.sleep(10)
         if self.is_down:
             raise VolumeFailed(FailureCode.UNREACHABLE)

@@ -71,7 +71,7 @@ def adopted(api: Served) -> set[tuple[str, str]]:
         ([], [DB, WAL], "?adopt=shop_db", "would start empty"),
         ([], [DB], "?adopt=shop_db,shop_wal", "nodes has the Docker volume shop_wal"),
         ([], [BUSY], "?adopt=shop_db", "on n2 are still using volume shop_db: shop-db-1"),
-        ([DB], [DB], "?adopt=shop_db", "volume shop_db on several nodes: n1, n2"),
+        ([DB], [DB], "?adopt=shop_db", "exists on several nodes: n1, n2"),
         ([DB], [WAL], "?adopt=shop_db,shop_wal", "volume shop_db on n1, volume shop_wal on n2"),
     ],
 )
