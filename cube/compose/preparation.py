@@ -60,6 +60,7 @@ class Build(msgspec.Struct, frozen=True):
     # True if the service has an explicit `image`, which may therefore exist in a registry
     is_named: bool = False
     platforms: tuple[str, ...] = ()  # as the file names them; by default, the nodes decide
+    private_files: tuple[str, ...] = ()  # the project's files of variables and of secrets
 
     def __repr__(self) -> str:
         return f"Build({' '.join(self.services)}: {' '.join(self.images)})"

@@ -158,7 +158,7 @@ def parse_project(
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
     if inputs.mounted and not inputs.bundles_all and _has_many_files(reading):
         return parse_project(files, msgspec.structs.replace(given, bundles_all=True))
-    builds = order_builds(reading, reading.builds)
+    builds = _builds(reading, tree.get("secrets"))
     written = _spec(reading)
     spec = _with_confidential(reading, add_sites(reading, written))
     routed = {
@@ -183,6 +183,16 @@ def parse_project(
         tuple(reading.to_send.values()),
         bool(reading.copied_for_each),
     )
+
+
+def _builds(reading: Reading, secrets: object) -> tuple[Build, ...]:
+    """Return the builds in order, with the files that should be kept out of their images."""
+    files = reading.inputs.files.items()
+    private = [path for path, data in files if data and (path == DOTENV or data in reading.dotenvs)]
+    defined = secrets.values() if isinstance(secrets, dict) else ()
+    private += [str(one["file"]) for one in defined if isinstance(one, dict) and one.get("file")]
+    builds = order_builds(reading, reading.builds)
+    return tuple(msgspec.structs.replace(one, private_files=tuple(private)) for one in builds)
 
 
 def _has_many_files(reading: Reading) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -9,13 +10,14 @@ from http import HTTPStatus
 from pathlib import Path
 
 from cube.cli.context import Settings
-from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
+from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.files.job_files import JobFiles
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import project_environment
 from cube.cli.images import engine
 from cube.cli.images.build_order import bases_first
 from cube.cli.images.build_paths import check_build
+from cube.cli.images.copied_files import copied_private_files, ignore_file
 from cube.cli.images.platforms import Builder, choose, find_builder, left_out, nodes_for, processor
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, cluster_image_name
@@ -32,6 +34,7 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskView
 
 NODES_SHOWN = 5
+FILES_SHOWN = 5
 # Attestations contain the build time, so every build would get a new digest and cause all tasks to
 # be replaced.
 _REPRODUCIBLE_ENV = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
@@ -93,7 +96,23 @@ def _build(
         _build_for(build, platforms, directory, _elsewhere(files, platforms, builder, candidates))
         if len(platforms) != len(build.platforms):
             _note_left_out(build, platforms, builder, candidates)
+    for build in builds:  # after Docker's output, which would scroll the warnings away
+        _note_private_files(build, directory)
     send(settings, images)
+
+
+def _note_private_files(build: Build, directory: Path) -> None:
+    if names := copied_private_files(build, directory):
+        path = Path(os.path.normpath(ignore_file(build, directory)))
+        if path.is_relative_to(Path.cwd()):
+            path = path.relative_to(Path.cwd())
+        them = "it" if len(names) == 1 else "them"
+        warning = (
+            f"warning: the image for {', '.join(build.services)} contains "
+            f"{listed(names, FILES_SHOWN)}, so even a viewer of the cluster can read {them}; "
+            f"to keep secrets out of the image, add {them} to {path}"
+        )
+        note(clean(warning))
 
 
 def _nodes_and_tasks(client: Client, job: str) -> tuple[list[NodeView], list[TaskView]]:

@@ -39,17 +39,19 @@ def bases_first(builds: Sequence[Build], directory: Path) -> list[Build]:
 
 
 def _used_images(build: Build, directory: Path) -> set[str]:
-    names = _USE.findall(build.dockerfile or _dockerfile(build, directory))
+    local = "" if is_remote(build.context) else read_build_file(dockerfile_path(build, directory))
+    names = _USE.findall(build.dockerfile or local)
     names += [flag.partition(_IMAGE_CONTEXT)[2] for flag in build.flags if _IMAGE_CONTEXT in flag]
     return set(map(_short, names))
 
 
-def _dockerfile(build: Build, directory: Path) -> str:
-    """Return the text of a local Dockerfile, or "" if it cannot be read."""
-    if is_remote(build.context):
-        return ""
+def dockerfile_path(build: Build, directory: Path) -> Path:
     named = dict(itertools.pairwise(build.flags)).get("--file")
-    path = directory / (named or f"{build.context}/Dockerfile")
+    return directory / (named or f"{build.context}/Dockerfile")
+
+
+def read_build_file(path: Path) -> str:
+    """Return the text of a Dockerfile or .dockerignore, or "" if it cannot be read."""
     try:
         if not path.is_file():
             return ""
