@@ -28,6 +28,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_exposure,
     describe_loss,
     freeze_hint,
+    remaining_names,
     watched_sets,
 )
 from cube.model.diagnostics.wording import reworded
@@ -398,10 +399,12 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     """
     known = state.notifications
     for one in state.storage.failovers:
+        if not (names := remaining_names(one)):
+            continue  # a new volume may have taken the name
         how = " automatically" if one.is_automatic else ""
         loss = reworded(describe_loss(one))
         why = f"it moved{how} from {one.source_name} to {one.target_name}; {loss}"
-        finding = Finding(FindingCode.FAILED_OVER, one.names[0], one.id, int(one.is_lossless), why)
+        finding = Finding(FindingCode.FAILED_OVER, names[0], one.id, int(one.is_lossless), why)
         is_recent = now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (
             any(not target.is_heartbeat for target in known.targets.values())

@@ -141,7 +141,8 @@ _SITE_TARGETS = {
     FindingCode.SITE_ON_ONE_NODE: "only one node",
 }
 _STANDBY_TEXTS = {
-    FindingCode.FAILOVER_POSSIBLE: ("the node with volume {} is gone", "cube volume failover {}"),
+    # The all-clear repeats this, and a failover ends the problem while the node is still gone.
+    FindingCode.FAILOVER_POSSIBLE: ("volume {} is unavailable", "cube volume failover {}"),
     FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
     FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),
 }

@@ -325,6 +325,13 @@ def failovers_of(state: ClusterState, node_id: NodeId, name: str) -> list[Failov
     return [one for one in failovers if volume in zip(one.names, one.series, strict=False)]
 
 
+def remaining_names(failover: Failover) -> list[str]:
+    """Return the failover's volumes that have not been deleted since."""
+    volumes = zip(failover.names, failover.series, strict=False)
+    deleted = {name for name, series in volumes if not series}
+    return [name for name in failover.names if name not in deleted]
+
+
 def was_lossless(state: ClusterState, copy: SetAsideCopy) -> bool:
     """Return True if a failover that lost no commit has set the copy aside."""
     failovers = (one for one in state.storage.failovers if one.is_lossless)

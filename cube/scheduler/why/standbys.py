@@ -11,6 +11,7 @@ from cube.model.diagnostics.volume_standbys import (
     describe_problem,
     describe_return,
     present_home,
+    remaining_names,
     watched_sets,
 )
 from cube.model.failovers import is_gone, is_last_copy
@@ -191,7 +192,7 @@ def standby_warnings(state: ClusterState, now_ms: int) -> list[str]:
     ]
     unseen = [one for one in state.storage.failovers if not one.is_acknowledged]
     for failover in unseen[:WARNINGS_MAX]:
-        name = failover.names[0]
+        name = (remaining_names(failover) or failover.names)[0]
         reference = volume_reference(state, present_home(state, failover, name), name)
         warnings.append(
             f"{describe_failover(failover)}; to dismiss this: cube volume ack {reference}"

@@ -26,6 +26,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
     VolumeSettings,
 )
+from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_time
 from cube.model.volume_claims import claims_of
 from cube.ports.volumes import VolumeSnapshot
@@ -328,6 +329,19 @@ async def test_failover_that_is_acknowledged_at_once_is_still_announced(api: Ser
     due = finding(world, FindingCode.FAILED_OVER)
     assert due is not None
     world.do(c.RecordFindings((due,), ()))
+    assert finding(world, FindingCode.FAILED_OVER) is None
+
+
+async def test_failover_of_a_purged_volume_is_not_reported(api: Served) -> None:
+    """The report would seem to be about a new volume of the same name."""
+    world = api.world
+    await cube(api, "notify add ops json://host")
+    copy_to_n1(world)
+    fail_over(world)
+    mark(world, "n2", NodeStatus.READY)
+    await cube(api, "rm shop --yes --detach")
+    world.do(RelocateVolume("data", node_id(world, "n1")))
+    assert [one.series for one in world.state.storage.failovers] == [("",)]
     assert finding(world, FindingCode.FAILED_OVER) is None
 
 

@@ -168,7 +168,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     CODE.NODE_DOWN: (lambda: marked(NodeStatus.DOWN), "web", "n2 is down: this takes down web"),
     CODE.NODE_SILENT: (lambda: marked(NodeStatus.SUSPECT), "web", "n2 is not responding"),
     CODE.FAILOVER_POSSIBLE: (
-        lambda: with_standby(lambda world: mark(world, "n2")), "shop", "the node with volume data is gone",
+        lambda: with_standby(lambda world: mark(world, "n2")), "shop", "volume data is unavailable",
     ),
     CODE.FAILED_OVER: (lambda: with_standby(fail_over), "shop", "volume data failed over"),
     CODE.SITE_DOWN: (
