@@ -145,7 +145,7 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     where = ", ".join(address for address, _ in error.causes)
     if through_ssh := [pair for pair in error.causes if parse_address(pair[0]).ssh]:
         why = "\n".join(dict.fromkeys(cause for _, cause in error.causes))
-        hint = _ssh_hint(*through_ssh[0])
+        hint = ssh_hint(*through_ssh[0])
         return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:
@@ -156,7 +156,8 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
 
 
-def _ssh_hint(url: str, cause: str) -> str:
+def ssh_hint(url: str, cause: str) -> str:
+    """Return the hint for a failure to reach an ssh:// address."""
     from cube.client.ssh import parse_destination
 
     destination = parse_destination(url)
@@ -200,8 +201,9 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
         if os.path.exists(UNIT):
             return f"systemctl status {NAME}    shows why this host's agent is not running"
         return (
-            "cube dev           start a temporary cluster on this machine\n"
-            "cube login HOST    use a remote cluster"
+            "cube host add USER@HOST...    create a cluster on your hosts\n"
+            "cube login HOST               use an existing cluster\n"
+            "cube dev                      start a temporary cluster on this machine"
         )
     hint = "cube context show         shows which cluster is used, and why\n"
     if first.port != PORT_DEFAULT and CONNECTION_CLOSED in causes:

@@ -12,6 +12,8 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.views.jobs import JobView
 
+GROUPS_SUGGESTED_MAX = 3
+
 
 def names_group(name: str) -> bool:
     """Return True for names like `shop/web` or `shop.web`, which can only refer to a group."""
@@ -57,6 +59,25 @@ def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | Non
     raise CommandError(USAGE, f"{name} is a group, not a job or a task", hint=hint)
 
 
+def find_job(client: Client, name: str) -> JobView:
+    """Return a job, for a command that also accepts a group. May raise CommandError or ApiProblem."""
+    try:
+        return client.job(name)
+    except ApiProblem as problem:
+        if problem.status != 404:
+            raise
+        raise _with_group_hint(client, name, problem) from None
+
+
+def _with_group_hint(client: Client, name: str, missing: ApiProblem) -> Exception:
+    """Return the error for a missing job. Compose users often name a service without its job."""
+    groups = [f"{job.name}/{name}" for job in client.jobs() if name in job.groups]
+    if not groups:
+        return missing
+    hint = f"did you mean {' or '.join(groups[:GROUPS_SUGGESTED_MAX])}?"
+    return CommandError(NOT_FOUND, missing.detail, hint=hint)
+
+
 def job_of(client: Client, name: str) -> tuple[str, str | None]:
     """Return the job that `name` refers to, and the task id if `name` refers to a task."""
     if "." not in name:
@@ -69,7 +90,7 @@ def job_of(client: Client, name: str) -> tuple[str, str | None]:
         try:
             found = client.task(name)
         except ApiProblem:
-            raise missing from None
+            raise _with_group_hint(client, name, missing) from None
         return found.job, found.id
     found = client.task(name)
     return found.job, found.id

@@ -16,7 +16,7 @@ EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "add": "run FILE",
     "apply": "run FILE",
     "attach": "logs -f TASK",
-    "backup": "raft snapshot save FILE",
+    "backup": "volume backup VOLUME",
     "build": "run --build FILE",
     "cat": "logs JOB",
     "console": "exec TASK",
@@ -58,7 +58,7 @@ EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "reload": "restart JOB",
     "remove": "rm JOB",
     "resize": "scale JOB=N",
-    "restore": "cluster restore FILE",
+    "restore": "volume restore VOLUME",
     "revert": "rollback JOB",
     "rmi": "image rm IMAGE",
     "secrets": "secret ls",
@@ -86,6 +86,8 @@ EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "watch": "events -f",
     "workloads": "ps",
 }
+# Commands that mean the same in Docker Compose and in Cube, unlike `run` and `config`.
+_AS_IN_COMPOSE = frozenset({"exec", "logs", "ps", "restart", "stop", "top"})
 # kubectl puts the verb first: `get nodes`, `delete job shop`, `describe node n2`.
 _NOUNS: Mapping[str, str] = {
     "deploy": "deployment",
@@ -182,6 +184,10 @@ def suggest(words: Sequence[str], tree: Tree) -> str:
     The first item of `words` is an unknown command.
     """
     word, rest = words[0].lower(), _without_tokens(words[1:])
+    if word in ("compose", "docker-compose"):
+        return _suggest_for_compose(rest, tree)
+    if word == "docker" and rest[:1] == ["compose"]:
+        return _suggest_for_compose(rest[1:], tree)
     if word in _VERBS_FIRST and rest:
         group_name = _NOUNS.get(rest[0].lower(), rest[0].lower())
         if tree.get(group_name) and (
@@ -204,6 +210,15 @@ def suggest(words: Sequence[str], tree: Tree) -> str:
         return _joined(near[0], *rest)
     known = difflib.get_close_matches(word, equivalents, n=1, cutoff=_SIMILARITY_CUTOFF)
     return _fill_placeholder(equivalents[known[0]], rest) if known else ""
+
+
+def _suggest_for_compose(words: Sequence[str], tree: Tree) -> str:
+    """Return the equivalent of `docker compose WORDS`, or else the command that runs a file."""
+    if words and words[0] in _AS_IN_COMPOSE:
+        return _joined(*words)
+    if words and words[0] in EQUIVALENT_COMMANDS:
+        return suggest(words, tree)
+    return "cube run FILE"
 
 
 def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:

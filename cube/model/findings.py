@@ -254,8 +254,9 @@ def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
             summary = f"the DNS records of {finding.name} cannot be updated"
             return Description(summary, detail, "cube dns ls", "cluster")
         case FindingCode.DNS_FOREIGN:
-            summary = f"Cube did not create some DNS records of {detail}"
-            why = "Cube does not update them, even when a node fails"
+            verb = "have" if number > 1 else "has"
+            summary = f"{detail} {verb} DNS records that Cube does not manage"
+            why = "they will not change when a node fails"
             return Description(summary, why, f"cube dns take-over {finding.name}", "cluster")
         case FindingCode.CERTIFICATE:
             summary = f"cannot get a new certificate for {subject}"

@@ -89,7 +89,7 @@ def _view(state: ClusterState, found: Forecast, is_app: bool, is_brief: bool) ->
     hosts = [_own_part(state, host) for host in found.hosts] if is_app else found.hosts
     return ForecastView(
         survives=all(job.survives for host in hosts for job in host.jobs) and not found.unchecked,
-        verdict=_verdict(hosts, found.unchecked),
+        verdict=_verdict(hosts, found.unchecked, has_jobs=bool(state.job_names)),
         hosts=() if is_brief else tuple(hosts),
         unchecked=found.unchecked,
         index=state.index,
@@ -120,7 +120,7 @@ def _jobs_down(host: HostForecastView, *, is_already: bool) -> list[str]:
     ]
 
 
-def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str:
+def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str], *, has_jobs: bool) -> str:
     if len(hosts) == 1 and not unchecked:
         return f"nothing survives the loss of {hosts[0].node}, the only host that is up"
     parts = []
@@ -143,6 +143,8 @@ def _verdict(hosts: Sequence[HostForecastView], unchecked: Sequence[str]) -> str
         parts.append(
             f"{len(unchecked)} of {plural(len(hosts) + len(unchecked), 'host')} not checked"
         )
+    if not parts and not has_jobs:
+        return "there are no jobs to check"
     parts = parts or ["every job survives the loss of any one host"]
     if lost := _sites(hosts, is_down=False):
         parts.append(f"{lost[0]} would fail for some visitors without {lost[1]}")

@@ -9,7 +9,7 @@ import msgspec
 from cube.api import attention, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem, invalid
+from cube.api.errors import Problem, did_you_mean, invalid
 from cube.api.explanations import with_hidden_obstacles
 from cube.api.lookup import find_job
 from cube.api.render import rfc3339
@@ -190,7 +190,10 @@ def _find(state: ClusterState, name: str) -> NotifyTarget:
     target = state.notifications.targets.get(name)
     if target is None:
         hint = listing_hint("notifications")
-        raise Problem("not_found", "there is no such notification target", hint=hint)
+        if not TARGET_NAME.fullmatch(name):  # It may be a URL, which is a secret.
+            raise Problem("not_found", "there is no such notification target", hint=hint)
+        hint = did_you_mean(name, state.notifications.targets) or hint
+        raise Problem("not_found", f"there is no notification target {name}", hint=hint)
     return target
 
 

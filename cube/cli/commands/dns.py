@@ -64,7 +64,8 @@ def dns_take_over(settings: Settings, names: tuple[str, ...], yes: bool) -> None
         lines = [line for one in chosen for line in _describe_foreign(one)]
         lines.append("Cube will point each name at the nodes that serve sites instead")
         lines.append("Cube will delete a name's records when its site is removed")
-        action = f"take over the records of {plural(len(chosen), 'name')}{settings.at_cluster}"
+        whose = chosen[0].name if len(chosen) == 1 else plural(len(chosen), "name")
+        action = f"take over the DNS records of {whose}{settings.at_cluster}"
         announce_and_confirm(action, lines, yes=yes)
     print_json_result(settings, client.take_over_records(chosen))
     note("next: cube dns ls")

@@ -150,6 +150,7 @@ async def test_foreign_records_are_shown_and_taken_over_after_confirmation() -> 
 
         done = await cube(api, f"dns take-over {SHOP}")
         assert done.code == USAGE and f"{SHOP}: A 203.0.113.7" in done.err
+        assert f"take over the DNS records of {SHOP}" in done.err
         assert (await cube(api, f"dns take-over --yes {SHOP} nix.{ZONE}")).code == NOT_FOUND
         assert (await cube(api, f"dns take-over --yes {SHOP} example.org")).code == CONFLICT
         assert not api.world.state.dns_names[SHOP].own

@@ -80,6 +80,12 @@ async def test_verdict_tells_jobs_that_are_down_from_those_that_a_loss_takes_dow
     assert found["verdict"] == "big is already down; db would stay down without n2"
 
 
+async def test_verdict_without_jobs_does_not_claim_that_they_survive() -> None:
+    async with served(three()) as api:
+        code, out, _ = await cube(api, "plan", "lose")
+    assert (code, out[-1]) == (0, "there are no jobs to check")
+
+
 class Alone(FakeCluster):
     """A cluster whose other members are dead."""
 

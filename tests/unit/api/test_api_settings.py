@@ -194,7 +194,7 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "ingress_image", "caddy:2", "ingress_trusted_proxies", "-", "ingress_address", "-",
             "dns_provider", "off", "dns_zone", "-", "dns_ttl", "1m",
             "dashboard_site", "-", "volume_repository", "-", "volume_bandwidth", "0",
-            "volume_password_saved", "on", "volume_backups", "on", "volume_standby", "off",
+            "volume_password_saved", "-", "volume_backups", "on", "volume_standby", "off",
             "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
         assert (await cube(api, "cluster", "settings"))[1] == out

@@ -142,3 +142,26 @@ async def test_api_hints_about_missing_resources_are_shown_as_cli_commands(
     async with served() as api:
         code, _, err = await cube(api, words)
         assert (code, err.splitlines()[-1]) == (4, f"  try: {hint}")
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "expected"),
+    [
+        ("why notes/wb", 4, "did you mean web?"),
+        ("why notes/web", 0, "notes is running"),
+        ("logs web", 4, "did you mean notes/web?"),
+        ("why db", 4, "did you mean notes/db or shop/db?"),
+        ("scale web=2", 4, "did you mean notes/web?"),
+        ("logs nots", 4, "did you mean notes?"),
+        ("plan loose", 4, "try: cube plan lose\n"),
+        ("plan drian n2", 4, "try: cube plan drain n2\n"),
+    ],
+)
+async def test_mistaken_name_suggests_the_intended_one(
+    words: str, code: int, expected: str
+) -> None:
+    async with served() as api:
+        api.world.running(job_spec("notes", web={}, db={}))
+        api.world.running(job_spec("shop", db={}))
+        found = await cube(api, words)
+    assert (found.code, expected in found.out + found.err) == (code, True), found

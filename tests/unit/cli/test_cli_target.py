@@ -139,6 +139,7 @@ def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_give
     ("cause", "has_address", "hint"),
     [
         ("connection refused", False, "cube dev"),
+        ("connection refused", False, "cube host add"),
         ("connection refused", True, "cube context show"),
         (SPEAKS_TLS, True, "cube login 10.0.0.1:7701"),
         (UNKNOWN_CA, True, "cube --cacert FILE"),

@@ -26,6 +26,8 @@ async def test_target_is_added_tested_listed_and_removed_without_showing_its_url
         assert (await cube(api, "notify add ops", stdin=f"{URL}\n")).code == 0
         assert "already exists" in (await cube(api, f"notify add ops {URL}2")).err
         assert (await cube(api, "notify test ops")).code == 0
+        mistyped = await cube(api, "notify test op")
+        assert "no notification target op\n  try: did you mean ops?" in mistyped.err
         assert [to for to, _ in sender.sent] == ["ops"]
         failure = sender.failures["ops"] = SendFailure(SendError.REJECTED, 403)
         refused = await cube(api, "notify test ops")

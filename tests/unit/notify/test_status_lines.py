@@ -218,7 +218,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     ),
     CODE.DNS_FOREIGN: (
         lambda: with_records(DnsName(seen=(address_record("192.0.2.1"),))), "web",
-        "Cube did not create some DNS records of a.org",
+        "a.org has DNS records that Cube does not manage",
     ),
     CODE.CERTIFICATE: (failed_certificate, "web", "cannot get a new certificate for a.org"),
     CODE.WARNING: (healthy, "", "it broke; mend it"),

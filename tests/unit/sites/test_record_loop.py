@@ -225,8 +225,8 @@ async def test_existing_records_stay_until_an_operator_hands_them_over(
     await world.run_for(700)
     assert not world.dns.changes
     assert problems(world) == [
-        f"{'!' if A1 in existing else 'note'} Cube did not create some DNS records of {SHOP}: "
-        "Cube does not update them, even when a node fails"
+        f"{'!' if A1 in existing else 'note'} {SHOP} has DNS records that Cube does not manage: "
+        "they will not change when a node fails"
     ]
     world.take_over()
     world.elect()

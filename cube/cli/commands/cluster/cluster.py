@@ -121,6 +121,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
 
 
 def _rows(shown: SettingsView) -> list[list[str]]:
+    saved = "on" if shown.volume_repository else "-"
     return [
         ["policy", shown.policy],
         ["preemption", "on" if shown.preemption else "off"],
@@ -143,7 +144,7 @@ def _rows(shown: SettingsView) -> list[list[str]]:
         ["dashboard_site", shown.dashboard_site or "-"],
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
-        ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
+        ["volume_password_saved", saved if shown.volume_password_saved else "off"],
         ["volume_backups", "on" if shown.volume_backups else "off"],
         ["volume_standby", shown.volume_standby],
         ["level", f"{shown.level} ({shown.feature_level})"],

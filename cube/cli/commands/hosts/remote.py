@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, TypeVar
 
+from cube.cli.errors import ssh_hint
 from cube.cli.exits import FAILED, FORBIDDEN, TIMED_OUT, CommandError
 from cube.client import ssh
 from cube.client.errors import SshFailed
@@ -65,7 +66,7 @@ def attempt(
         if done.returncode == ssh.EXIT_SSH:
             raise SshFailed(errors)
     except SshFailed as error:
-        hint = f"ssh ssh://{destination}    to test the connection and accept the host key"
+        hint = ssh_hint(destination.url, str(error))
         raise CommandError(FAILED, f"cannot connect to {destination}", str(error), hint) from None
     except subprocess.TimeoutExpired:
         waited = format_duration(round(timeout_s * 1000))

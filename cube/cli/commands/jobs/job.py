@@ -18,7 +18,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import TIMED_OUT, USAGE, CommandError
 from cube.cli.files.job_files import job_files, read_spec, resolve_job_files
 from cube.cli.job_state import stop_s
-from cube.cli.names import find_group, job_or_task, names_group
+from cube.cli.names import find_group, find_job, job_or_task, names_group
 from cube.cli.output import (
     Style,
     actor_name,
@@ -85,7 +85,7 @@ def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
     if names_group(name):
         found, group = find_group(client, name)
         return found.name, group, count
-    groups = sorted(client.job(name).groups)
+    groups = sorted(find_job(client, name).groups)
     if len(groups) != 1:
         raise CommandError(
             USAGE,

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import difflib
 import json
+import os
 import re
+import shlex
 from collections.abc import Callable, Sequence
 
 import click
@@ -12,7 +15,7 @@ from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host, risk_lin
 from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
-from cube.cli.exits import FAILED, OK, UNPLACED, USAGE, CommandError, clean
+from cube.cli.exits import FAILED, NOT_FOUND, OK, UNPLACED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
 from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import (
@@ -90,9 +93,17 @@ def plan(
             hint=f"{default_compose_command('plan') or 'cube plan FILE'}\n"
             "cube plan drain NODE\ncube plan lose [NODE]",
         )
+    if words and words[0].isalpha() and not filenames and not os.path.exists(words[0]):
+        _reject_mistyped_action(words)
     ctx.exit(
         _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))
     )
+
+
+def _reject_mistyped_action(words: Sequence[str]) -> None:
+    if near := difflib.get_close_matches(words[0], _ACTIONS, n=1, cutoff=0.7):
+        hint = f"cube plan {shlex.join([*near, *words[1:]])}"
+        raise CommandError(NOT_FOUND, f"no such file: {words[0]}", hint=hint)
 
 
 def _plan_job(settings: Settings, files: JobFiles) -> int:

@@ -10,7 +10,7 @@ import click
 from cube.cli.commands.tasks.exec import converse, order_for, session_options
 from cube.cli.context import Settings, command
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.names import find_group, names_group
+from cube.cli.names import find_group, find_job, names_group
 from cube.cli.output import note, out, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ClientError
@@ -82,7 +82,7 @@ def _group_of(client: Client, name: str) -> tuple[str, str]:
     if names_group(name):
         view, group = find_group(client, name)
         return view.name, group
-    view = client.job(name)
+    view = find_job(client, name)
     first, *others = view.groups
     if others:
         hint = f"cube task run {name}/{first} -- COMMAND"

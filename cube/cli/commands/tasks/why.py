@@ -11,7 +11,7 @@ from cube.cli.exits import clean
 from cube.cli.explanations import print_explanations
 from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import display_state, serves
-from cube.cli.names import job_of
+from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, out, raw, table
 from cube.cli.problems import print_problems, print_with_problems
 from cube.model.autoscaling import ScaleReason
@@ -31,6 +31,8 @@ def why(settings: Settings, name: str | None) -> None:
     if name is None:
         _print_all(settings)
         return
+    if names_group(name):
+        name = find_group(client, name)[0].name
     job, task_id = job_of(client, name)
     if settings.output == "json":
         print_with_problems(client.read_raw(f"/v1/jobs/{job}/why"), client.attention(job))

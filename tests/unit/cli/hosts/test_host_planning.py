@@ -193,3 +193,10 @@ def test_failures_on_several_hosts_are_reported_together(at_once: int) -> None:
 def test_ports_of_sites_are_not_tested_through_the_hosts_own_firewall() -> None:
     assert [route.port for route in planning.site_routes(host(1))] == [80, 443]
     assert not planning.site_routes(host(1, "firewall ufw"))
+
+
+def test_missing_ssh_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "/none")
+    with pytest.raises(CommandError) as raised:
+        remote.attempt(Destination("root", "127.0.0.1", 0), "true")
+    assert "openssh-client" in raised.value.hint
