@@ -29,8 +29,9 @@ from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
 from cube.compose.terms import error_in_compose_terms
 from cube.compose.volume_drivers import driver_mount
-from cube.jobfile.keys import NAME, NAME_ACCEPTED
+from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
+from cube.jobfile.volumes import VOLUME
 from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
@@ -54,6 +55,8 @@ PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _DOTENV_NAME = re.compile(r"[.]env([.][^/]*)?$")  # .env, .env.production or app.env
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
+_VOLUME_KEYS = VOLUME.keys.keys() - GROUP.keys.keys()
+_MOVE_TO_VOLUME = "this is a setting of a volume; move it to volumes.NAME.x-cube"
 
 
 class Composed(msgspec.Struct, frozen=True):
@@ -340,6 +343,7 @@ def _read_job_options(reading: Reading, root: ComposeSection, chosen_name: str) 
         for key in x_cube:
             if key not in _JOB_KEYS:
                 hint = "service settings belong in services.NAME.x-cube"
+                hint = _MOVE_TO_VOLUME if key in _VOLUME_KEYS else hint
                 reading.errors.add(join("x-cube", key), "unknown key", hint)
         x_cube = {key: value for key, value in x_cube.items() if key in _JOB_KEYS}
         if chosen_name:
@@ -649,7 +653,8 @@ def _spec(reading: Reading) -> JobSpec:
             if not any(_within(path, other) or _within(other, path) for other in taken):
                 # An unknown key is under `x-cube`, where the keys of a job file are the right ones.
                 reword = str if error.problem == UNKNOWN_KEY else error_in_compose_terms
-                errors.append(ConfigError(path, reword(error.problem), reword(error.hint)))
+                hint = _MOVE_TO_VOLUME if _is_volume_key_in_group(error) else reword(error.hint)
+                errors.append(ConfigError(path, reword(error.problem), hint))
     if errors:
         more = len(errors) - ERRORS_MAX + reading.errors.more
         errors = errors[:ERRORS_MAX]
@@ -658,6 +663,11 @@ def _spec(reading: Reading) -> JobSpec:
         raise BadConfig(errors)
     assert spec is not None
     return spec
+
+
+def _is_volume_key_in_group(error: ConfigError) -> bool:
+    key = error.path.split(".", 2)[-1] if error.path.startswith("groups.") else ""
+    return error.problem == UNKNOWN_KEY and key in _VOLUME_KEYS
 
 
 def _within(path: str, other: str) -> bool:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 
 from cube.jobfile.keys import GROUP, SECTIONS
+from cube.jobfile.network import ADD_SITE_PORT, NAME_SITE_PORT
 from cube.jobfile.volumes import VOLUME
 from cube.model.job import PARTNER_MODE, JobSpec
 from cube.model.phrases import A_FREE_PORT, WRITE_ANY_PORT
@@ -100,6 +101,8 @@ _ERROR_PHRASES = {
     'type = "cron"': 'x-cube.type: "cron"',
     "[cron]": "x-cube.cron",
     "[[…]] in TOML": "a list",
+    ADD_SITE_PORT: 'add expose: ["PORT"], with the port that the service listens on',
+    NAME_SITE_PORT: "list only the site's port in expose, or give it name: http in ports",
 }
 # Quoted text is matched only so that it is skipped.
 _ERROR_KEY = re.compile(r'"(?:[^"\\]|\\.)*"|\b([a-z_]+) = |(?:(?<=leave )|(?<=remove ))(count)\b')

@@ -9,11 +9,14 @@ import msgspec
 
 from cube.jobfile.group_keys import ANY_PORT, PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
-from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
+from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
 from cube.model.parsing.addresses import PORT_MAX, is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 
+# cube.compose.terms replaces these hints for compose files.
+ADD_SITE_PORT = "add the port that the program listens on to ports"
+NAME_SITE_PORT = "rename the site's port to http"
 # Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
 # filter and to the engine.
 BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
@@ -179,7 +182,9 @@ def _check_sites(table: Table, group: GroupSpec) -> None:
         if group.driver is DriverName.PROCESS or group.docker.network_mode:
             table.error("ingress_image_port", "applies only to containers on the task network")
     elif group.ingress and table.ok("ports") and not site_port(group):
-        table.error("ingress", "requires a tcp port named http, or exactly one tcp port")
+        has_tcp = any(port.protocol is Protocol.TCP for port in group.ports.values())
+        hint = NAME_SITE_PORT if has_tcp else ADD_SITE_PORT
+        table.error("ingress", "requires a tcp port named http, or exactly one tcp port", hint)
     if group.ingress_h2c and group.ingress_tls:
         hint = "remove it; sites use HTTP/2 over TLS if the tasks support it"
         table.error("ingress_h2c", "conflicts with ingress_tls", hint)

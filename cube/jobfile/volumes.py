@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
-from cube.model.parsing.tree_reader import Table
+from cube.model.parsing.tree_reader import Table, shown
 from cube.model.standby_rules import (
     FAILOVER_AFTER_MS_MAX,
     FAILOVER_AFTER_MS_MIN,
@@ -74,8 +74,14 @@ class _Standby(_Interval):
     """An interval or "postgres", which the model stores as `is_postgres` and the shortest interval."""
 
     def read(self, table: Table, name: str, default: Any) -> Any:
-        is_postgres = table.raw(name) == POSTGRES
-        return INTERVAL_MS_MIN if is_postgres else super().read(table, name, default)
+        value = table.raw(name)
+        if value == POSTGRES:
+            return INTERVAL_MS_MIN
+        if value is True or (isinstance(value, str) and value[:1].isalpha() and value != OFF):
+            hint = f'use "{POSTGRES}", "{OFF}", or an interval such as "1m"'
+            table.error(name, f"{shown(value)} is not accepted", hint)
+            return default
+        return super().read(table, name, default)
 
     def render(self, value: Any) -> object:
         if not isinstance(value, VolumeOptions):

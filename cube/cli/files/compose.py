@@ -90,7 +90,8 @@ def read_compose(
         problems = "\n".join(str(error) for error in bad.errors)
         names = ", ".join(str(file) for file, _ in named)
         what = f"invalid compose project ({names})" if len(named) > 1 else f"{first} has errors"
-        raise CommandError(USAGE, what, problems, HINT) from None
+        pages = {X_CUBE_HINT if "x-cube" in error.path else HINT for error in bad.errors}
+        raise CommandError(USAGE, what, problems, "\n".join(sorted(pages))) from None
     raise AssertionError(f"{first} includes files endlessly")
 
 
@@ -231,7 +232,8 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     return composed
 
 
-HINT = "docs/reference/compose.md explains how Cube handles each key"
+HINT = "docs/reference/compose.md in Cube's repository explains how Cube handles each key"
+X_CUBE_HINT = "docs/reference/x-cube.md in Cube's repository lists the keys of x-cube"
 
 
 def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int]:

@@ -11,6 +11,7 @@ export function mediaTypeOf(text) {
 // Return [{ path, before, after }], as `diff` does. The paths of a compose job are its own keys.
 export const changesOf = (plan) =>
   plan.changes.flatMap(({ path, compose_key: key = path, old, new: fresh }) => {
+    if (path === "confidential") return []; // the job's list of values to hide
     const [field, shown] = [path, key].map((one) => one.replace(/^(groups|services)\./, ""));
     return diff({ [path]: old ?? undefined }, { [path]: fresh ?? undefined }).map((one) => ({ ...one, path: shown + one.path.slice(field.length) }));
   });

@@ -8,8 +8,10 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from cube.cli.commands.jobs.plan_lose import plan_any_loss, print_host, risk_lines
 from cube.cli.commands.jobs.run_submission import review, submission_of
@@ -40,6 +42,9 @@ from cube.model.views.dry_runs import (
 from cube.model.views.forecast import HostForecastView
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ExplanationView
+
+if TYPE_CHECKING:
+    from cube.model.job import JobSpec
 
 ROWS_SHOWN = 100  # maximum rows in the table of slots; `-o json` shows them all
 VALUE_CHARS_MAX = 60  # longer values are truncated in the list of changes
@@ -128,7 +133,7 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     options = "" if loss is None and not job_plan.adopts else "--yes "
     options += "--build " if read.builds else ""
     apply_command = f"cube run {options}--check-version {job_plan.version} {files.words()}"
-    return _show(settings, job_plan, files.advice, apply_command)
+    return _show(settings, job_plan, files.advice, apply_command, read.format_, read.spec)
 
 
 def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:
@@ -138,12 +143,19 @@ def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image
     """
     found = settings.client.plan_job(data, JSON, is_update=True, image=image)
     apply_command = f"cube update --check-version {found.version} {words}"
-    return _show(settings, found, advice_translator(job), apply_command)
+    return _show(settings, found, advice_translator(job), apply_command, job.format)
 
 
-def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], again: str) -> int:
+def _show(
+    settings: Settings,
+    found: JobPlanView,
+    advice: Callable[[str], str],
+    again: str,
+    format_: str,
+    spec: JobSpec | None = None,
+) -> int:
     """Print a job plan and return the exit code. `again` is the command that applies the plan."""
-    print_json_result(settings, found)
+    print_json_result(settings, replace(found, changes=_public(found.changes)))
     groups = [group for group in found.groups.values() if _has_changes(group)]
     code = FAILED if found.changed or groups else OK
     if settings.output == "json":
@@ -152,12 +164,17 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
         note(advice(f"warning: {warning}"))
     style = Style(settings)
     _print_title(found)
-    _print_changes(style, found.changes, advice)
+    changes: Sequence[ChangeView] = found.changes
+    if format_ == "compose":
+        from cube.cli.commands.jobs.plan_compose import compose_changes
+
+        changes = compose_changes(changes, advice, spec)
+    _print_changes(style, _public(changes), advice)
     if found.cluster_images:
         out(from_cluster(found.cluster_images))
     if any(_has_changes(group) or group.unplaced for group in found.groups.values()):
         out()
-        _print_groups(style, found.groups)
+        _print_groups(style, found.groups, "SERVICE" if format_ == "compose" else "GROUP")
     _print_moves(style, found.moves, "")
     _print_explanations_and_cutoff(found.explanations, found.cut, lambda line: out(advice(line)))
     if found.fails:
@@ -176,6 +193,11 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
     out("to apply exactly this plan (exits with 5 if the job has changed since):")
     out(f"  {again}")
     return code
+
+
+def _public(changes: Sequence[ChangeView]) -> tuple[ChangeView, ...]:
+    """Return the changes without the job's list of values to hide."""
+    return tuple(change for change in changes if change.path != "confidential")
 
 
 def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int:
@@ -306,9 +328,9 @@ def _format_value(path: str, value: object) -> str:
     return text if len(text) <= VALUE_CHARS_MAX else text[: VALUE_CHARS_MAX - 1] + "…"
 
 
-def _print_groups(style: Style, groups: dict[str, GroupEffectView]) -> None:
+def _print_groups(style: Style, groups: dict[str, GroupEffectView], heading: str) -> None:
     table(
-        ["GROUP", "CREATE", "REPLACE", "IN PLACE", "STOP", "UNPLACED"],
+        [heading, "CREATE", "REPLACE", "IN PLACE", "STOP", "UNPLACED"],
         [
             [
                 name,
