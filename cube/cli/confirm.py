@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import select
 import sys
 from collections.abc import Sequence
 
@@ -11,6 +13,40 @@ from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import note
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+_INPUT_IS_DATA = "cube.input_is_data"  # a key in the click context's `meta`
+
+
+def reserve_input() -> None:
+    """Record that standard input carries data, so that questions are asked on the terminal."""
+    if context := click.get_current_context(silent=True):
+        context.meta[_INPUT_IS_DATA] = True
+
+
+def can_ask() -> bool:
+    """Return True if there is a user to answer a question."""
+    if sys.stdin.isatty():
+        return True
+    context = click.get_current_context(silent=True)
+    if context is None or _INPUT_IS_DATA not in context.meta:
+        return False
+    # A program that captures the messages, or runs in the background, must not be kept waiting.
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def _agrees(question: str, consequences: Sequence[str]) -> bool:
+    if not sys.stdin.isatty():
+        # Wait for the data, because its source may be asking for a password, as sudo and ssh do.
+        select.select([sys.stdin], [], [])
+    for line in consequences:
+        note(line)
+    if sys.stdin.isatty():
+        return click.confirm(question, err=True)
+    with open("/dev/tty", "rb") as terminal:
+        click.echo(f"{question} [y/N]: ", nl=False, err=True)
+        return terminal.readline().strip().lower() in (b"y", b"yes")
 
 
 def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: str = "") -> None:
@@ -22,16 +58,14 @@ def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: s
     if yes:
         return
     action, consequences = clean(action), [clean(line) for line in consequences]
-    if not sys.stdin.isatty():
+    if not can_ask():
         raise CommandError(
             USAGE,
             f"confirmation is required to {action}, but there is no terminal",
             "\n".join(consequences),
             hint or "the same command with --yes",
         )
-    for line in consequences:
-        note(line)
-    if not click.confirm(f"{action[0].upper()}{action[1:]}?", err=True):
+    if not _agrees(f"{action[0].upper()}{action[1:]}?", consequences):
         raise CommandError(FAILED, "nothing was changed")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from codecs import BOM_UTF8  # some Windows editors write a byte order mark
 
+from cube.cli.confirm import reserve_input
 from cube.cli.exits import USAGE, CommandError
 
 LINE_BYTES_MAX = 1_024  # a join token has 104 characters
@@ -25,6 +26,7 @@ def read_token(path: str, kind: str) -> str:
             line = getpass(f"{kind}: ").encode()
         else:
             # Read only one line, leaving the rest of standard input for the command.
+            reserve_input()
             line = sys.stdin.buffer.readline(LINE_BYTES_MAX)
     except EOFError:
         line = b""

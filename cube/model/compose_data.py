@@ -15,8 +15,9 @@ from cube.model.ids import NodeId
 from cube.model.job import JobSpec, JobType, MountType
 from cube.model.parsing.addresses import is_loopback
 from cube.model.storage.anonymous import clean_path, is_same_name, keeps_volume_at
+from cube.model.storage.similar_names import is_similar
 from cube.model.views.volumes import ComposeVolume
-from cube.model.volume_claims import all_volumes, records_named
+from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
 
 Listings = Mapping[NodeId, Sequence[ComposeVolume]]
 
@@ -119,6 +120,28 @@ def new_volumes(state: ClusterState, search: Search, takeover: Takeover) -> tupl
     """Return the named volumes for which neither the cluster nor Docker Compose has any data."""
     names = search.names - {one.name for one in takeover.offers}
     return tuple(sorted(name for name in names if not _places(state, name)))
+
+
+def similar_unused(
+    state: ClusterState, spec: JobSpec, search: Search, takeover: Takeover
+) -> list[tuple[str, str]]:
+    """Pair each volume that would start empty with the unused volumes that have a similar name.
+
+    Such a volume was probably imported or restored for this job, under a mistyped name.
+    """
+    unused = {one.name for one in unassigned_copies(state)} if search.names else set()
+    if not unused:
+        return []
+    for one in (spec, *(job.spec for job in state.jobs.values())):
+        unused -= {name for group in one.groups for name in _mounted(one, group)}
+    external = {name for name, options in spec.volumes.items() if options.external}
+    return [
+        (name, other)
+        for name in new_volumes(state, search, takeover)
+        if name not in external
+        for other in sorted(unused)
+        if is_similar(spec.name, name, other)
+    ]
 
 
 def _mounted(spec: JobSpec, group: str) -> set[str]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import click
 
 from cube.cli.commands.cluster.backup_password import confirm_replacement, password_consequences
-from cube.cli.confirm import confirm, yes_option
+from cube.cli.confirm import confirm, reserve_input, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
@@ -120,6 +120,7 @@ def _read_value(kind: str, name: str, file: str | None) -> bytes:
             )
             value = typed.encode()
         elif file is None or file == "-":
+            reserve_input()
             value = sys.stdin.buffer.read(bytes_max + 1)
         else:
             with open(file, "rb") as opened:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from cube.cli.confirm import reserve_input
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths, real_path
 from cube.cli.output import note
@@ -307,6 +308,7 @@ def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
 def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     """Return a file's contents and the name of its format, or raise CommandError."""
     if file == "-":
+        reserve_input()
         return sys.stdin.buffer.read(JOB_BYTES_MAX + 1), format_ or "toml"
     path = Path(file)
     # If the file is a symlink, check its target, because the project controls the target even

@@ -16,12 +16,14 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import IO
 
+from cube.cli.confirm import reserve_input
 from cube.cli.exits import USAGE, CommandError
 from cube.client.volumes import CHUNK_BYTES
 from cube.host.file_disk import sync_path
@@ -37,6 +39,7 @@ _FORMATS = {
     b"\xfd7zXZ": ("lzma", "xz"),
     b"BZh[1-9]1AY&SY": ("bz2", "bzip2"),
 }
+_MAGIC_OFFSET = 257  # in a tar header
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
 _GZIP_LEVEL = 6  # that of the gzip program; Python's default is several times slower
@@ -66,6 +69,7 @@ def size_of(path: str) -> int:
         if path == STANDARD_STREAM:
             if sys.stdin.isatty():
                 raise OSError("it is a terminal")
+            reserve_input()
             return 0
         if not os.path.isdir(path):
             return os.stat(path).st_size
@@ -84,6 +88,16 @@ def counted(chunks: Iterable[bytes]) -> Iterator[Piece]:
     for chunk in chunks:
         done_bytes += len(chunk)
         yield chunk, done_bytes
+
+
+def has_member(chunk: bytes, file_name: bytes) -> bool:
+    """Return True if a chunk of `read_archive` has the header of a file with this base name."""
+    for found in re.finditer(re.escape(file_name + b"\0"), chunk):
+        start = found.start() - found.start() % tarfile.BLOCKSIZE
+        is_header = chunk.startswith(b"ustar", start + _MAGIC_OFFSET)
+        if is_header and os.path.basename(chunk[start : found.end() - 1]) == file_name:
+            return True
+    return False
 
 
 def read_archive(path: str) -> Generator[Piece, None, None]:

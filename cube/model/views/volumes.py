@@ -362,13 +362,15 @@ class ComposeVolume(msgspec.Struct, frozen=True, kw_only=True):
 class TakeoverView(msgspec.Struct, frozen=True, kw_only=True):
     """The data from Docker Compose that a job needs. Send `volumes` as `adopt` to take it over.
 
-    `unchecked` names the job's new volumes that a node which did not respond may have.
+    `unchecked` names the job's new volumes that a node which did not respond may have. `mistyped`
+    has a warning for each new volume whose name resembles that of an unused, imported volume.
     """
 
     volumes: tuple[str, ...] = ()
     sentences: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
+    mistyped: dict[str, str] = {}
 
 
 class ComposeVolumes(msgspec.Struct, frozen=True, kw_only=True):

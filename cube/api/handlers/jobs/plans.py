@@ -79,6 +79,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     notes = (*notes, *map(advice, platforms.warnings(call.state, spec, offered)))
     data = await adoption.find_compose_data(call, spec, project)
     notes = (*notes, *map(advice, resolved.notes), *data.sentences, *data.warnings)
+    notes = (*notes, *data.mistyped.values())
     if (obstacle := data.obstacle()) is not None:
         notes = (*notes, f"the job cannot start yet, because {obstacle.detail}")
     command = commands.SubmitJob(
@@ -123,6 +124,7 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
         sentences=data.sentences,
         warnings=data.warnings,
         unchecked=data.unchecked,
+        mistyped=data.mistyped,
     )
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     found = _replacement(call, hidden_spec(read.spec) if call.is_viewer else read.spec, read.advice)

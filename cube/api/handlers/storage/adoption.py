@@ -30,6 +30,7 @@ from cube.model.compose_data import (
     new_volumes,
     plan_takeover,
     search_for,
+    similar_unused,
 )
 from cube.model.errors import VolumeFailed
 from cube.model.ids import CommandId, NodeId
@@ -52,12 +53,14 @@ class ComposeData(NamedTuple):
     """What the nodes have for a job. `silent` names those that did not answer.
 
     `unchecked` names the volumes that would start empty although such a node may have them.
+    `similar` pairs volumes that would start empty with unused volumes that have a similar name.
     """
 
     spec: JobSpec
     takeover: Takeover = Takeover()
     silent: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
+    similar: tuple[tuple[str, str], ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -75,6 +78,15 @@ class ComposeData(NamedTuple):
             f"Docker on {nodes} did not respond, so any data that Compose left there is not used"
         )
         return (*([unknown] if self.silent else []), *self._lost_host_names())
+
+    @property
+    def mistyped(self) -> dict[str, str]:
+        """Return a warning for each volume whose data seems to be under another name."""
+        return {
+            name: f"volume {name} starts empty, but no job uses the imported or restored volume "
+            f"{other}; to use that data: cube volume export {other} - | cube volume import {name} -"
+            for name, other in self.similar
+        }
 
     def _lost_host_names(self) -> Iterator[str]:
         for one in self.takeover.offers:
@@ -140,12 +152,23 @@ async def _list(call: Call, node: Node, project: str, names: Collection[str]) ->
 
 
 async def find_compose_data(call: Call, spec: JobSpec, project: str) -> ComposeData:
-    """Ask the nodes for the data of a Compose project. `project` is empty for any other job."""
+    """Look for the data of a job's new volumes. `project` is empty unless it is a compose job."""
     state = call.api.cluster.state()  # includes the volumes that an application cannot see
     search = search_for(state, spec)
     if app := call.identity.app:
         search = _within_app(search, spec.name, app, state.apps.get(app, App()))
         project = project if not project or _letters(project) == _letters(spec.name) else spec.name
+    data = await _ask_nodes(call, spec, project, search)
+    similar = [
+        (name, other)
+        for name, other in similar_unused(state, spec, search, data.takeover)
+        if not app or state.apps.get(app, App()).may_use(NameKind.VOLUME.of(other))
+    ]
+    return data._replace(similar=tuple(similar))
+
+
+async def _ask_nodes(call: Call, spec: JobSpec, project: str, search: Search) -> ComposeData:
+    state = call.api.cluster.state()
     nodes = [node for node in state.nodes.values() if has_engine(node)]
     # An engine that is missing or down has no attributes.
     asked = [node for node in nodes if node.facts.drivers[DriverName.DOCKER].attributes]
@@ -222,7 +245,7 @@ async def take_over(call: Call, data: ComposeData, job: commands.SubmitJob) -> t
         f"Docker Compose's stopped containers on {listed(held, NAMED_MAX)} could start again on "
         "this data; remove them with docker compose down, without --volumes"
     )
-    return (*data.warnings, *([leftovers] if held else []))
+    return (*data.warnings, *data.mistyped.values(), *([leftovers] if held else []))
 
 
 def as_if_adopted(state: ClusterState, data: ComposeData) -> ClusterState:

@@ -19,6 +19,7 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import (
     Submission,
     ask,
+    ask_about_mistyped,
     ask_for_compose_data,
     submission_of,
     submit,
@@ -150,6 +151,7 @@ def _prepare(
     yes: bool,
 ) -> tuple[str, ...]:
     """Give the cluster a job's images, and return the volumes to take over from Docker Compose."""
+    ask_about_mistyped(found, again, yes=yes)
     adopt = ask_for_compose_data(settings.client, new, found, again, yes=yes) if new.project else ()
     if read.builds or new.is_built:
         from cube.cli.images.build import ensure_images

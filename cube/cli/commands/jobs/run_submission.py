@@ -7,11 +7,10 @@ are sent in `If-Match`, so the confirmation applies only to the state that the u
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from cube.cli.confirm import confirm
+from cube.cli.confirm import can_ask, confirm
 from cube.cli.exits import CONFLICT, CommandError, clean
 from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
@@ -182,8 +181,16 @@ def ask(loss: Loss, again: str) -> None:
     `again` is the equivalent command that skips the confirmation.
     """
     hint = "\n".join([*loss.instead, f"{again}    to replace it"])
-    shown = loss.instead if sys.stdin.isatty() else ()
+    shown = loss.instead if can_ask() else ()
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
+
+
+def ask_about_mistyped(found: TakeoverView | None, again: str, *, yes: bool) -> None:
+    """Ask before a volume starts empty although its data seems to be under a similar name."""
+    if found is not None and found.mistyped:
+        action = f"start with empty volumes: {', '.join(found.mistyped)}"
+        hint = f"{again}    if that data is not for this job"
+        confirm(action, list(found.mistyped.values()), yes=yes, hint=hint)
 
 
 def ask_for_compose_data(

@@ -27,6 +27,11 @@ from cube.model.views.volumes import OperationView
 
 REDRAW_S = 0.2
 UNSUPPORTED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
+RUNNING_POSTGRES = (
+    "warning: the data seems to come from a running PostgreSQL, because it includes postmaster.pid; "
+    "unless it is a snapshot or a Cube export, it may be corrupt, so stop the database "
+    "(docker compose stop) and import it again"
+)
 
 
 @command("import", waits=True)
@@ -43,7 +48,13 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
     its tasks restart, but only after everything has arrived. Otherwise, the first job that mounts a
     volume of this name gets the data.
     """
-    client = settings.client
+    client, is_running = settings.client, False
+
+    def examined(piece: Piece) -> Piece:
+        nonlocal is_running
+        is_running = is_running or tar_streams.has_member(piece[0], b"postmaster.pid")
+        return piece
+
     with explaining(f"cannot import volume {name}"):
         with tar_streams.explaining_read(name, path):
             size_bytes = tar_streams.size_of(path)
@@ -61,7 +72,10 @@ def volume_import(settings: Settings, name: str, path: str, node_name: str, yes:
             with starting("import", name):
                 operation = client.start_import(plan)
             note(f"importing {what}")
-            operation = _upload(client, operation, itertools.chain([first], pieces), size_bytes)
+            whole = map(examined, itertools.chain([first], pieces))
+            operation = _upload(client, operation, whole, size_bytes)
+    if is_running:
+        note(RUNNING_POSTGRES)
     wait_for(settings, operation, plan.tasks)
     settings.report.done(f"imported {what}")
     if plan.consequences:
