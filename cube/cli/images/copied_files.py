@@ -85,6 +85,8 @@ def _is_copied(name: str, dockerfile: str, target: str) -> bool:
                 destination = posixpath.join(stage.workdir, destination)
                 new = _copies(held, sources, destination, _values(flags, "--exclude="))
                 stage = stage._replace(paths=(*stage.paths, *new)[:COPIES_MAX])
+            case _:
+                pass
         stages |= dict.fromkeys(labels, stage)
     return bool(stages.get(target.lower(), stage).paths)
 
