@@ -287,7 +287,7 @@ class ComposeSection:
             return units.parse_cpu_milli(value)
         except (ValueError, OverflowError):
             self.error(
-                key, f"{shown(value)} is not a number of cores", 'use a number such as "0.5"'
+                key, f"{shown(value)} is not a valid number of cores", 'use a number such as "0.5"'
             )
             return None
 

@@ -12,7 +12,7 @@ ARGV_ACCEPTED = 'write the command as a list: ["python3", "-m", "http.server"]'
 ABSOLUTE_PATH = Text(re.compile(r"/.*"), "write an absolute path such as /data")
 ARGV = Texts(ARGV_MAX, accepted=ARGV_ACCEPTED, lines=True, bytes_max=ARGV_BYTES_MAX)
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-USER = Text(_USER, "write a user name or ID, or user:group")
+USER = Text(_USER, "use a user name, a user ID, or user:group")
 
 
 def _hook_section(intro: str) -> Section:

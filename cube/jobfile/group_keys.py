@@ -502,7 +502,7 @@ UPDATE = Section(
         "min_healthy",
         field="min_healthy_ms",
         type=Duration(),
-        default_note="10s for the first task replaced, then less",
+        default_note="10s for the first replacement, shorter for later ones",
         default_varies=True,
         is_unset=lambda update: update.is_adaptive,
         help="How long a new task must be healthy before the next task is replaced. If set, it "

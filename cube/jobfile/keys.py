@@ -232,7 +232,7 @@ GROUP = Section(
         type=Choice(OnPartition),
         help="What a node does with the task when it loses contact with the leader: `keep` it "
         "running, or `stop` it after `lost_after`.",
-        default_note="`keep`; `stop` with `at_most_one` or a volume's `max_loss`",
+        default_note="`keep`, or `stop` if `at_most_one` or a volume's `max_loss` is set",
     ),
     Key(
         "lost_after",

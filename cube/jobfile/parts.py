@@ -100,7 +100,7 @@ def _only_port(type_: CheckType, ports: dict[str, PortSpec]) -> str:
 
 def _validate_exec_check(table: Table, check: CheckSpec) -> None:
     if table.ok("command") and not (check.command and check.command[0]):
-        table.error("command", "is required by an exec check", 'write ["pg_isready", "-q"]')
+        table.error("command", "is required for exec checks", 'write ["pg_isready", "-q"]')
     for key in ("port", "path"):
         if table.has(key):
             table.error(key, "is not supported for exec checks")
@@ -112,7 +112,7 @@ def _validate_port_check(
     names = f"the group's ports: {', '.join(ports)}" if ports else "the group has no ports"
     if table.ok("port") and group.ok("ports"):
         if not check.port:
-            table.error("port", f"is required by a {check.type.value} check", names)
+            table.error("port", f"is required for {check.type.value} checks", names)
         elif check.port not in ports:
             hint = table.errors.name_hint(check.port, ports) or names
             table.error("port", f"the group has no port named {shown(check.port)}", hint)

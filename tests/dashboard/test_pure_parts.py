@@ -83,7 +83,9 @@ async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
             page, "lib/eventtext.js", "sentence", *([event] for event in events)
         )
         for event, sentence in zip(events, sentences, strict=True):
-            text = sentence["text"]
+            text = sentence["text"].replace(
+                event.get("name", ""), ""
+            )  # a name may have underscores
             assert "undefined" not in text and "_" not in text, (event, text)
             assert "undefined" not in sentence.get("to", ""), event
 

@@ -377,10 +377,10 @@ ONE_ERROR = [
     (
         PORT + 'ports.b = { target = 81 }\n[[groups.g.checks]]\ntype = "http"',
         "groups.g.checks[0].port",
-        "is required by a http check",
+        "is required for http checks",
     ),
     (CHECK + 'type = "http"\nport = "htp"', "groups.g.checks[0].port", "did you mean `http`?"),
-    (CHECK + 'type = "exec"', "groups.g.checks[0].command", "is required by an exec"),
+    (CHECK + 'type = "exec"', "groups.g.checks[0].command", "is required for exec"),
     (
         CHECK + 'type = "exec"\ncommand = ["x"]\nport = "http"',
         "groups.g.checks[0].port",

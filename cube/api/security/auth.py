@@ -301,7 +301,7 @@ def _missing_role_message(identity: Identity, role: Role, app_role: Role | None)
     if role is Role.OPERATOR and app_role is Role.DEPLOYER:
         required += ", or a deployer's token for the job's application (--app)"
     if identity.kind is CallerKind.NODE:
-        return f"{required}; without one, this host may only read"
+        return f"{required}; without one, this host has read-only access"
     return f"{required}; {identity.actor} has role {identity.kind}"
 
 

@@ -94,7 +94,7 @@ def _print_summary(
         note(f"  missing: {text}")
     out(path)
     note(f"wrote {plural(len(files), 'file')}, readable only by you")
-    note("hidden: values of variables, arguments and labels, tokens, keys")
+    note("hidden: tokens, keys, and the values of variables, arguments and labels")
     note("not hidden: names, addresses, images, logs; review the files before you share them:")
     note(f"  tar -xzf {path} && less {name}/*.txt {name}/*/*")
 

@@ -252,8 +252,9 @@ def _warn(reading: Reading, route: Route, sites: list[str], why: str) -> None:
     names = ", ".join(sites)
     port = f"ports: {{http: {{target: {max(route.port, 0) or 'PORT'}}}}}"
     advice = f"x-cube: {{ingress: [{names or 'HOST'}], {port}}}"
-    without = " without that feature, open to everyone" if route.guard else ", open to everyone"
+    without = " without that feature" if route.guard else ""
     if route.middlewares and not route.guard:
-        without = f" without the route's middlewares{without}"
-    sentence = f"{names or 'a route'} is not served: {why}; {advice} adds a site{without}"
+        without = " without the route's middlewares"
+    remedy = f"to serve it to everyone{without}, add {advice}"
+    sentence = f"{names or 'a route'} is not served: {why}; {remedy}"
     reading.note(route.path, sentence, Weight.DANGER)

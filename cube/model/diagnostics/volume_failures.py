@@ -117,7 +117,7 @@ _TEXTS = {
         "upgrade the database, or set standby to an interval",
     ),
     FailureCode.UNSAFE_SETTING: (
-        "a standby cannot keep every commit of a database with {detail}",
+        "a standby cannot replicate every commit when the database uses {detail}",
         "restore PostgreSQL's default for that setting; pg_hba.conf must also be writable",
     ),
     FailureCode.DATA_OUTSIDE: (

@@ -105,7 +105,7 @@ CYCLE = {
         (
             {"file": "b.yaml", "service": "bad"},
             "b.yaml: services.bad.cpus",
-            "is not a number of cores",
+            "is not a valid number of cores",
         ),
         (
             {"file": "b.yaml", "service": "loop"},

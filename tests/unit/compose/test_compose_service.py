@@ -85,7 +85,7 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"deploy": {"placement": {"constraints": [{"a": 1}]}}},
          "deploy.placement.constraints[0]", "is not a valid constraint"),
         ({"deploy": {"resources": {"limits": {"cpus": "x"}}}},
-         "deploy.resources.limits.cpus", "is not a number of cores"),
+         "deploy.resources.limits.cpus", "is not a valid number of cores"),
         ({"deploy": {"resources": {"limits": {"cpus": 0.1}, "reservations": {"cpus": 0.2}}}},
          "deploy.resources.limits.cpus", "less than deploy.resources.reservations.cpus"),
         ({"deploy": {"resources": {"reservations": {"devices": [{"capabilities": ["tpu"]}]}}}},
