@@ -196,6 +196,7 @@ def test_ports_of_sites_are_not_tested_through_the_hosts_own_firewall() -> None:
 
 
 def test_missing_ssh_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cube.client.ssh._control_dir", lambda: "")  # it would be left in /tmp
     monkeypatch.setenv("PATH", "/none")
     with pytest.raises(CommandError) as raised:
         remote.attempt(Destination("root", "127.0.0.1", 0), "true")
