@@ -39,12 +39,14 @@ class DashboardBrowser:
     def __init__(self, browser: Browser, namespace: str) -> None:
         self.browser = browser
         self.faults: list[str] = []  # script errors and Content Security Policy violations
-        self._namespace = namespace
+        self.namespace = namespace
         self._bridges: list[asyncio.Server] = []
+        self._forwarding: set[asyncio.Task[None]] = set()
+        self._writers: list[asyncio.StreamWriter] = []
 
     async def reach(self, port: int, host: str = "127.0.0.1") -> None:
         """Make a port on this host reachable from the browser at the same address."""
-        with inside(self._namespace):
+        with inside(self.namespace):
             listening = socket.create_server((host, port))
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -54,9 +56,14 @@ class DashboardBrowser:
                 # Abort the connection, as if nothing were listening on the port.
                 writer.transport.abort()
                 return
+            self._writers.append(upstream_writer)
             await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer))
 
-        self._bridges.append(await asyncio.start_server(forward, sock=listening))
+        def on_connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._writers.append(writer)
+            self._forwarding.add(asyncio.create_task(forward(reader, writer)))
+
+        self._bridges.append(await asyncio.start_server(on_connected, sock=listening))
 
     async def open(
         self, url: str, width: int = 1280, height: int = 900, token: str = "", scheme: str = "light"
@@ -81,9 +88,18 @@ class DashboardBrowser:
         if "Content Security Policy" in text or "Uncaught" in text:
             self.faults.append(text)
 
-    def close(self) -> None:
+    async def close(self) -> None:
+        """Close the browser, the bridges, and the connections that they still carry."""
         for bridge in self._bridges:
             bridge.close()
+        with contextlib.suppress(Error):
+            await self.browser.close()
+        for task in self._forwarding:
+            task.cancel()
+        for writer in self._writers:
+            writer.transport.abort()
+        closing = (writer.wait_closed() for writer in self._writers)
+        await asyncio.gather(*self._forwarding, *closing, return_exceptions=True)
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -118,8 +134,6 @@ async def launch_browser(directory: Path) -> AsyncIterator[DashboardBrowser]:
             try:
                 yield found
             finally:
-                found.close()
-                with contextlib.suppress(Error):
-                    await browser.close()
+                await found.close()
     finally:
         subprocess.run(["ip", "netns", "del", namespace], check=False)

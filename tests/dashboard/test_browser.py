@@ -1,0 +1,25 @@
+"""Tests of the browser that the dashboard's tests use."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+from tests.dashboard.browser import launch_browser
+from tests.faults.networks import inside
+
+
+async def test_connections_through_a_bridge_end_with_the_browser(tmp_path: Path) -> None:
+    """A leaked connection would fail whichever later test happens to collect the garbage."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        async with launch_browser(tmp_path) as browser:
+            await browser.reach(server.getsockname()[1])
+            with inside(browser.namespace):
+                client = socket.create_connection(server.getsockname())
+            accepted, _ = await asyncio.get_running_loop().sock_accept(server)
+        with client, accepted:
+            for end in client, accepted:
+                end.setblocking(False)
+                assert end.recv(1) == b""
