@@ -141,7 +141,7 @@ _SITE_TARGETS = {
     FindingCode.SITE_ON_ONE_NODE: "only one node",
 }
 _STANDBY_TEXTS = {
-    # The all-clear repeats this, and a failover ends the problem while the node is still gone.
+    # This names no node: a failover resolves it, and "resolved: n1 is down" would then be false.
     FindingCode.FAILOVER_POSSIBLE: ("volume {} is unavailable", "cube volume failover {}"),
     FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
     FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),

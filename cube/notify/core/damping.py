@@ -110,10 +110,16 @@ class Damper:
         cluster's feature level.
         """
         problems = {finding.problem for finding in found}
+        # A standby is not examined while its volume's node is gone, so it may still be behind.
+        unexamined = {
+            Finding(FindingCode.STANDBY_BEHIND, one.subject).problem
+            for one in found
+            if one.code is FindingCode.FAILOVER_POSSIBLE
+        }
         absent = self._absent_since_ms = {
             key: self._absent_since_ms.get(key, monotonic_ms)
             for key, one in known.open.items()
-            if one.problem not in problems
+            if one.problem not in problems and one.problem not in unexamined
         }
         closed = [
             key

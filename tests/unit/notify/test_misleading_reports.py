@@ -16,9 +16,12 @@ from cube.model import commands as c
 from cube.model.findings import FindingCode
 from cube.model.job import PortSpec
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.notifications import Notifications
 from cube.model.reasons import TaskReason
 from cube.model.resources import Resources
 from cube.model.security.apps import App
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.notify.core.damping import CLEAR_MS_MAX, Damper
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.standbys import standby_warnings
 from tests.fakes.scheduler_cluster import Cluster
@@ -26,6 +29,7 @@ from tests.fakes.served import served
 from tests.support.builders import group, job
 from tests.support.command_line import cube
 from tests.support.failovers import MANUAL, StandbyCluster, database
+from tests.support.volume_operations import assign_standby, record_round
 from tests.unit.cli.test_cli_failover import copy_to_n1, mark, shop
 from tests.unit.scheduler.test_scheduler_standby_room import rival, with_standby
 
@@ -111,6 +115,25 @@ def test_standby_of_a_removed_job_raises_no_alarm(node: str) -> None:
     found = findings(world.state, world.now_ms, {}, SlotsOfJobs(), lambda *_: [])
     assert [one.code for one in found] == [FindingCode.NODE_DOWN]
     assert standby_warnings(world.state, world.now_ms) == []
+
+
+@pytest.mark.parametrize("status", NodeStatus)
+def test_problem_of_a_standby_is_not_resolved_by_the_loss_of_the_volumes_node(
+    status: NodeStatus,
+) -> None:
+    world = shop()
+    id_ = assign_standby(world, "n2", "n1").id
+    record_round(world, id_)
+    world.now_ms += 180_000
+    record_round(world, id_, VolumeFailure(FailureCode.FREEZE_TOO_LONG, "30000"))
+    (behind,) = findings(world.state, world.now_ms, {}, SlotsOfJobs(), lambda *_: [])
+    assert behind.code is FindingCode.STANDBY_BEHIND
+    mark(world, "n2", status)
+    found = findings(world.state, world.now_ms, {}, SlotsOfJobs(), lambda *_: [])
+    damper, known = Damper(), Notifications(open={behind.key: behind})
+    for monotonic_ms in (0, CLEAR_MS_MAX):
+        changes = damper.step(known, found, world.now_ms, monotonic_ms, {})
+        assert changes is None or not changes.closed
 
 
 def test_dead_node_is_counted_once() -> None:
