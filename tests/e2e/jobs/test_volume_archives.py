@@ -121,6 +121,21 @@ def test_import_sets_the_data_aside_and_each_undo_swaps_it_back(hosts: Hosts) ->
     assert hosts.shell("ls /wal") == "newer\n"
 
 
+def test_volume_with_a_mistyped_name_can_be_piped_into_the_right_one(hosts: Hosts) -> None:
+    hosts.cube("volume", "import", "notse", "-", "--node", "n2", stdin=archive("large", 32 << 20))
+    pipe = '"$0" -m cube volume export notse - | "$0" -m cube volume import notes -'
+    first = hosts.nodes[0]
+    subprocess.run(
+        ["bash", "-o", "pipefail", "-c", pipe, sys.executable],
+        cwd=ROOT,
+        env=os.environ | {"CUBE_ADDR": first.address, "CUBE_DATA_DIR": str(first.directory)},
+        check=True,
+        timeout=120,
+    )
+    hosts.cube("volume", "export", "notes", "notes")
+    assert (hosts.directory / "notes/large").stat().st_size == 32 << 20
+
+
 def test_rejected_archive_gives_its_reason_and_leaves_no_copy(hosts: Hosts) -> None:
     """The target rejects the first member, while the client still has much to send."""
     before, bad = copies(hosts), archive("../out", 32 << 20)

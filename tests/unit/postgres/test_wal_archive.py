@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode
+from cube.postgres import wal_archives
 from cube.postgres.core.archive import (
     Archive,
     Base,
@@ -143,6 +148,27 @@ def test_restore_replays_only_complete_wal_of_one_history(at_s: int, snapshots: 
 @pytest.mark.parametrize(("at_s", "covered_ms"), [(97, None), (550, 399_000), (9999, 949_000)])
 def test_refusal_names_the_nearest_earlier_second(at_s: int, covered_ms: int | None) -> None:
     assert last_covered_ms(HISTORY, at_s * 1000) == covered_ms
+
+
+@pytest.mark.parametrize(
+    ("at_s", "is_uploaded", "code"),
+    [
+        (9999, False, FailureCode.NOT_UPLOADED),
+        (9999, True, FailureCode.NOT_ARCHIVED),
+        (550, False, FailureCode.NOT_ARCHIVED),
+    ],
+)
+async def test_refusal_blames_a_failed_upload_only_for_times_after_the_archive(
+    at_s: int, is_uploaded: bool, code: FailureCode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archives = wal_archives.NodeArchives(Mock(), Mock())
+    monkeypatch.setattr(archives.loop, "flush", AsyncMock(return_value=is_uploaded))
+    monkeypatch.setattr(wal_archives, "_read", AsyncMock(return_value=HISTORY))
+    monkeypatch.setattr(wal_archives, "_owner_tag", Mock())
+    request = Mock(names=("data",), until_ms=at_s * 1000, source="a", target="a")
+    with pytest.raises(VolumeFailed) as refused:
+        await archives.restore(Mock(request=request))
+    assert refused.value.failure.code is code
 
 
 @pytest.mark.parametrize(
