@@ -28,7 +28,7 @@ jobs:
       - name: Build the executables, the Python packages and the site
         run: |
           scripts/build
-          pipx run build
+          pipx run build==1.6.1
           scripts/docs
           tar -czf dist/cube-docs.tar.gz -C .build site
           (cd dist && sha256sum -- cube* >SHA256SUMS)
