@@ -57,6 +57,7 @@ def copied_private_files(build: Build, directory: Path) -> list[str]:
 
 
 def _is_ignored(name: str, dockerignore: str) -> bool:
+    # The docker library's matcher is not installed on macOS, and it ignores case.
     for line in reversed(dockerignore.removeprefix("\ufeff").splitlines()):
         pattern = line.strip().removeprefix("!").strip()
         if pattern and not line.startswith("#") and _below(pattern, name) is not None:
