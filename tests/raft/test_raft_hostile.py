@@ -58,10 +58,11 @@ class Witness:
         self.beliefs: set[tuple[int, str | None]] = set()
         self.commit_ms: list[float] = []
         self.peak: list[int] = []
+        self.is_stopping = False
 
     async def watch(self) -> None:
         number = 0
-        while True:
+        while not self.is_stopping:
             for process in self.processes.all:
                 status = await process.request("status")
                 self.beliefs.add((status["term"], status["leader"]))
@@ -95,8 +96,9 @@ async def test_attack_on_raft_port_causes_no_crash_memory_growth_or_leader_chang
     started_at = time.perf_counter()
     await attack.run(COUNT)
     seconds = time.perf_counter() - started_at
-    assert not watching.done(), watching.exception()
-    watching.cancel()
+    # Cancelling could leave a write under way, which would commit while the logs are compared.
+    witness.is_stopping = True
+    await watching
     grown = [after - was for after, was in zip(witness.peak, before, strict=True)]
     ordered = sorted(witness.commit_ms)
     print(
