@@ -43,7 +43,7 @@ from cube.model.storage.copies import inner_paths
 from cube.model.storage.stored_values import CERT
 from cube.model.units import listed
 
-LEVEL = 5  # the highest feature level that this release supports
+LEVEL = 6  # the highest feature level that this release supports
 # The oldest release that can be upgraded to this one, and its level.
 OLDEST_RELEASE = "0.3.0"
 OLDEST_LEVEL = 4
