@@ -339,6 +339,8 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
         if has_failed and one.version in (newest.version, newest.rolls_back):
             why = reworded(one.message)
             yield Finding(FindingCode.ROLLOUT_FAILED, job.name, "", one.version, why)
+    if newest.resumes:
+        yield Finding(FindingCode.ROLLOUT_PAUSED, job.name, "", newest.version, newest.message)
     if not newest.is_open:
         return
     for name in filter(job.is_gated, job.spec.groups):

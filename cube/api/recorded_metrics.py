@@ -19,7 +19,7 @@ from prometheus_client import (
     disable_created_metrics,
 )
 
-from cube.model.lifecycle import NO_FAILURES, RESTART_ASKED, UNHEALTHY
+from cube.model.lifecycle import CLEAN_EXIT, NO_FAILURES, RESTART_ASKED, UNHEALTHY
 from cube.model.task import Task
 
 # avoids exporting an extra, unused time series for each counter and histogram
@@ -37,6 +37,7 @@ ENGINE_BUCKETS = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 _RESTARTS: Mapping[str, str] = {
     **{reason.value: "interrupted" for reason in NO_FAILURES},
     RESTART_ASKED: "requested",
+    CLEAN_EXIT: "clean_exit",
     UNHEALTHY: "unhealthy",
     "oom_killed": "out_of_memory",
 }
@@ -71,7 +72,7 @@ class _TaskMetrics:
         self.restarts = Counter(
             "cube_task_restarts_total",
             "In-place restarts of tasks on this node. The reason is failed, out_of_memory, unhealthy, "
-            "interrupted (by the host, its engine or another task) or requested.",
+            "interrupted (by the host, its engine or another task), clean_exit or requested.",
             ("job", "reason"),
             registry=registry,
         )

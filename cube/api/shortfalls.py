@@ -32,6 +32,7 @@ from cube.scheduler.failures import (
     SETTLED_MS,
     failures_of,
     is_failure,
+    last_run_ms,
 )
 from cube.scheduler.restart import Next, slot_history
 
@@ -43,7 +44,12 @@ CAUSES_MAX = 3  # different causes that one finding quotes
 # the number of slots that were cut off after a slot, by its job, group and number
 Omitted = Mapping[tuple[JobId, str, int], int]
 
-_ASKED_RESTARTS = {TaskReason.RESTART_ASKED, TaskReason.PARTNER_CHANGED, TaskReason.VOLUME_HELD}
+_ASKED_RESTARTS = {
+    TaskReason.RESTART_ASKED,
+    TaskReason.CLEAN_EXIT,
+    TaskReason.PARTNER_CHANGED,
+    TaskReason.VOLUME_HELD,
+}
 _UNPLANNED_STOPS = {
     StopReason.LOST,
     StopReason.FAILED,
@@ -192,8 +198,16 @@ class JobGaps:
             return None if job.parent else (FindingCode.TASKS_FAILING, why)
         if any(task.serving for task in tasks):
             return None
+        is_between_runs = newest.live and newest.state is not TaskState.RUNNING
+        if is_between_runs and newest.reason == TaskReason.CLEAN_EXIT:
+            return None
         message = reworded(newest.message)
-        if newest.live and newest.health is Health.UNHEALTHY:
+        # A rollout gives a task that has never been healthy its whole deadline.
+        is_rolling = (
+            job.deployment is not None and job.deployment.status is DeploymentStatus.RUNNING
+        )
+        is_starting = is_rolling and not newest.has_lost_health
+        if newest.live and newest.health is Health.UNHEALTHY and not is_starting:
             return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
         where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"
         if newest.state is TaskState.RUNNING:
@@ -291,14 +305,17 @@ def _keeps_failing(job: Job, tasks: Sequence[Task], now_ms: int) -> bool:
         return newest.reason != PARTITIONED
     if newest.state is TaskState.PENDING and is_failure(newest.state, newest.reason):
         return True
-    if newest.serving and now_ms - newest.serving_since_ms >= SETTLED_MS:
+    # A task that crashes every few minutes has recovered only once it has clearly run for longer.
+    recovered_ms = max(SETTLED_MS, 2 * last_run_ms(newest))
+    if newest.serving and now_ms - newest.serving_since_ms >= recovered_ms:
         return False
     failed_attempts = {
         (task.id, entry.attempt)
         for task in tasks
         if job.same_container(task.group, task.version, newest.version)
         for entry in task.history
-        if (entry.state is TaskState.PENDING or entry.state in FAILED_STATES)
+        # After a short delay, the report of the next start also carries the reason for the last end.
+        if (entry.attempt > 1 or entry.state in FAILED_STATES)
         and is_failure(entry.state, entry.reason)
         and now_ms - entry.at_ms < FLAP_WINDOW_MS
         and entry.reason != VOLUME_MISSING  # the task could not run now if that were still so

@@ -18,7 +18,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.cron_runs import CronState, RunStatus
 from cube.model.ids import JobId, NodeId, TaskId, task_name
-from cube.model.job import GroupSpec, JobType
+from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.tally import GroupTally
 from cube.model.task import Task
@@ -467,13 +467,17 @@ def state_of_slot(
 def has_quit(job: Job, spec: GroupSpec, completed: Task) -> bool:
     """Return True if a task that has completed was meant to keep serving.
 
-    Compose files often have set-up steps that nothing marks as such. They have no ports and are
-    soon over.
+    Compose files often have set-up steps and long imports that nothing marks as such. A task with
+    `restart: "no"` is expected to end, unless it has ports or a site.
     """
     if spec.one_shot or job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
         return False
+    if spec.restart.policy is RestartCondition.NEVER:
+        return bool(spec.ports or spec.ingress)
     ran_ms = completed.finished_at_ms - (completed.started_at_ms or completed.finished_at_ms)
-    return bool(spec.ports or spec.ingress or spec.checks) or ran_ms >= SET_UP_MS_MAX
+    is_needed = any(completed.group in other.depends_on for other in job.spec.groups.values())
+    was_server = ran_ms >= SET_UP_MS_MAX and (is_needed or bool(completed.listening))
+    return spec.has_clients or was_server
 
 
 def _is_troubled(newest: Task) -> bool:

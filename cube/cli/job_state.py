@@ -8,6 +8,7 @@ from typing import Any
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.images.repository import short
+from cube.model.reasons import TaskReason
 from cube.model.units import plural, whole_number
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
@@ -18,6 +19,11 @@ _MAKING_PROGRESS = (ExplanationKind.FAILING, ExplanationKind.WAITING)
 
 def serves(task: TaskView) -> bool:
     return task.state == "running" and task.health in (None, "healthy")
+
+
+def exits_cleanly(task: TaskView) -> bool:
+    """Return True if the task was restarted because it had exited with code 0."""
+    return task.reason == TaskReason.CLEAN_EXIT and task.state not in ENDED
 
 
 def display_state(task: TaskView) -> str:
@@ -69,7 +75,9 @@ def is_done(job: JobView, tasks: Sequence[TaskView]) -> bool:
     if job.type == "batch":
         return job.status == "completed"
     serving = {
-        (task.group, task.slot) for task in tasks if serves(task) and task.version == job.version
+        (task.group, task.slot)
+        for task in tasks
+        if (serves(task) or exits_cleanly(task)) and task.version == job.version
     }
     if job.type == "system":
         return bool(tasks) and all((task.group, task.slot) in serving for task in tasks)

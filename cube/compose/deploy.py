@@ -7,7 +7,7 @@ import re
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, is_process
 from cube.model.images.platforms import normalized
-from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, UpdatePolicy
+from cube.model.job import COUNT_MAX, PIDS_MAX, PIDS_UNLIMITED, RESTARTS_UNLIMITED, UpdatePolicy
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 from cube.model.units import SIZE_BYTES_MAX
@@ -111,6 +111,27 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
     if attempts is not None:
         group.put("restart.attempts", attempts, table.at("max_attempts"))
         _note_attempts(table, "max_attempts")
+
+
+def use_docker_timing(group: GroupDraft, origin: str) -> None:
+    """Give a service Docker's restart timing, except where its file sets other values.
+
+    Docker waits 100 ms, doubles the delay up to one minute, and never gives up. Source: moby/moby
+    restartmanager/restartmanager.go.
+    """
+    if group.get("restart.policy") != "never":
+        _put_default(group, "restart", "attempts", RESTARTS_UNLIMITED, origin)
+        if group.get("restart.max_delay") is None:  # it might be shorter than this delay
+            _put_default(group, "restart", "delay", "100ms", origin)
+    if group.get("reschedule.delay") is None:
+        _put_default(group, "reschedule", "max_delay", "1m", origin)
+
+
+def _put_default(group: GroupDraft, table: str, key: str, value: object, origin: str) -> None:
+    # An invalid `x-cube` may have replaced the table, which is reported later.
+    is_table = isinstance(group.get(table), dict | None)
+    if is_table and group.get(f"{table}.{key}") is None:
+        group.put(f"{table}.{key}", value, origin)
 
 
 def _is_swarm_file(deploy: ComposeSection) -> bool:

@@ -274,7 +274,7 @@ UPDATE = {
     "delay": _honoured("update.min_healthy, if longer than monitor (10s by default)"),
     "failure_action": _honoured("update.on_failure: pause or rollback"),
     "max_failure_ratio": _remarked(
-        "a rollout fails as soon as one container runs out of restart attempts", 0, "0"
+        "a rollout fails as soon as one container keeps crashing", 0, "0"
     ),
     "monitor": _honoured("update.min_healthy"),
     "order": _honoured("update.order"),

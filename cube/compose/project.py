@@ -326,6 +326,10 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     if type_ == "service":
         _apply_modes(reading)
     _mark_one_shots(reading, known)
+    if not known.is_batch:
+        for name in active_services:
+            if reading.get(("groups", groups[name])) is not None:
+                deploy.use_docker_timing(GroupDraft(reading, groups[name]), services[name][0])
     _read_volume_options(root, known.volumes)
     _read_job_options(reading, root, chosen_name)
     if type_ != "system":  # a system job has a task on every node, each with its own volumes

@@ -27,6 +27,7 @@ from cube.model.job import (
     NAME_CHARS_MAX,
     PIDS_MAX,
     PORT_RANGE_MAX,
+    RESTARTS_UNLIMITED,
     Affinity,
     CheckSpec,
     CheckType,
@@ -51,7 +52,7 @@ from cube.model.parsing.addresses import PORT_MAX
 from cube.model.parsing.tree_reader import Table, shown
 from cube.model.resources import ASSUMED
 
-ATTEMPTS_MAX = 1_000_000
+ATTEMPTS_MAX = RESTARTS_UNLIMITED
 INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
 TIMEOUT_MS_MIN = 10
 STREAK_MAX = 1_000  # upper limit for healthy_after and unhealthy_after
@@ -449,7 +450,8 @@ RESTART = Section(
     Key(
         "attempts",
         type=Integer(0, ATTEMPTS_MAX),
-        help="The number of restarts within `window` after which the task counts as failed.",
+        help="The number of restarts within `window` after which the task counts as failed. "
+        "Restarts after a clean exit do not count.",
     ),
     Key(
         "window",
@@ -461,7 +463,8 @@ RESTART = Section(
         "delay",
         field="delay_ms",
         type=Duration(),
-        help="The delay before the first restart. It doubles with each restart.",
+        help="The delay before the first restart. It doubles with each restart, until the task has "
+        "run for 10 seconds.",
     ),
     Key("max_delay", field="max_delay_ms", type=Duration(), help="The maximum delay."),
     defaults=RestartPolicy(),
@@ -514,7 +517,8 @@ UPDATE = Section(
         "deadline",
         field="deadline_ms",
         type=Duration(1_000),
-        help="The update fails if no new task becomes healthy within this time.",
+        help="The update fails if no new task becomes healthy within this time. It pauses instead "
+        "if a new task with a volume is still running.",
     ),
     Key(
         "canaries",

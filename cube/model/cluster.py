@@ -244,6 +244,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `origin`: where the version came from (model.origin); empty if unknown.
     - `edits`: the paths that `cube update` changed relative to the submitted file.
     - `platforms`: the platforms of external images by reference, if they were looked up.
+    - `is_rollback`: True if it restores a stable version, whose one-shot groups have already run.
     """
 
     version: int
@@ -264,6 +265,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     # cube.model.proxy_trust).
     approved: bool = False
     platforms: dict[str, tuple[str, ...]] = {}
+    is_rollback: bool = False
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -371,6 +373,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         if base is None or group not in base.groups:
             return False
         return not self.same_container(group, newest.from_version, newest.version)
+
+    def awaits_first_health(self, task: Task) -> bool:
+        """Return True if the task belongs to an update in progress and has never been healthy.
+
+        Such a task may be upgrading its data, so its failing checks must not stop it.
+        """
+        newest = self.deployment
+        if newest is None or not (newest.is_open and newest.may_go_back):
+            return False
+        is_new = task.version > newest.from_version
+        return is_new and task.live and not (task.serving or task.has_lost_health)
 
     def entry_of(self, version: int) -> JobVersion | None:
         for entry in reversed(self.versions):

@@ -47,6 +47,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `rolls_back`: the failed version that this deployment reverts; 0 if none.
     - `clock_at_ms`: the time from which the deadline counts, unless a task became healthy later.
     - `cause`: why the deployment started, if no user submitted its version.
+    - `resumes`: True if it is paused only until its new tasks with data have become healthy.
     """
 
     version: int
@@ -60,6 +61,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     status_at_ms: int = 0
     clock_at_ms: int = 0
     cause: str = ""
+    resumes: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -71,11 +73,11 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return True if the leader may still decide the deployment's outcome.
 
         This is also true of a failed deployment that has no rollback target, because such a
-        deployment may still recover.
+        deployment may still recover, and of a paused one that resumes by itself.
         """
         if self.status is DeploymentStatus.FAILED:
             return not self.may_go_back
-        return self.status is DeploymentStatus.RUNNING
+        return self.status is DeploymentStatus.RUNNING or self.resumes
 
     @property
     def may_go_back(self) -> bool:
@@ -93,7 +95,7 @@ class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leader's decision on the outcome of a job's newest deployment.
 
     If the deployment failed and `roll_back` is set, a new version is created with the spec of
-    `from_version`.
+    `from_version`. For `resumes`, see Deployment.
     """
 
     job_id: str
@@ -101,6 +103,7 @@ class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     status: DeploymentStatus
     message: str = ""
     roll_back: bool = False
+    resumes: bool = False
 
 
 def start_watch_ms(is_checked: bool) -> int:

@@ -31,6 +31,7 @@ class FindingCode(enum.StrEnum):
     TASKS_FAILING = "tasks_failing"  # the job
     JOB_FAILED = "job_failed"  # the job
     ROLLOUT_FAILED = "rollout_failed"  # the job; `number` is the version
+    ROLLOUT_PAUSED = "rollout_paused"  # the job; `number` is the version
     RUN_FAILED = "run_failed"  # the cron job; `number` is the run
     RUN_STUCK = "run_stuck"  # the cron job; `number` is the run
     TASKS_UNPLACED = "tasks_unplaced"  # the job
@@ -199,9 +200,10 @@ def describe(finding: Finding) -> Description:
             return Description(summary, detail, f"cube logs {subject}", job[1])
         case FindingCode.JOB_FAILED:
             return Description(f"{subject} failed", detail, *job)
-        case FindingCode.ROLLOUT_FAILED:
+        case FindingCode.ROLLOUT_FAILED | FindingCode.ROLLOUT_PAUSED:
+            state = "failed" if finding.code is FindingCode.ROLLOUT_FAILED else "is paused"
             logs = f"cube logs {subject} --version {number}"
-            return Description(f"{subject} v{number} failed", detail, logs, job[1])
+            return Description(f"{subject} v{number} {state}", detail, logs, job[1])
         case FindingCode.RUN_FAILED:
             summary = f"run {number} of {subject} failed"
             return Description(summary, detail, f"cube logs {subject}", job[1])

@@ -274,10 +274,13 @@ class CheckSpec(msgspec.Struct, frozen=True):
     on_failure: OnCheckFailure = OnCheckFailure.RESTART
 
 
+RESTARTS_UNLIMITED = 1_000_000  # the highest value of `attempts`, which no task can reach
+
+
 class RestartPolicy(msgspec.Struct, frozen=True):
     """The policy for restarting a task on the same node.
 
-    The delay starts at `delay_ms` and doubles up to `max_delay_ms`.
+    The delay starts at `delay_ms` and doubles up to `max_delay_ms`. A run of ten seconds resets it.
     """
 
     policy: RestartCondition = RestartCondition.ALWAYS
@@ -518,6 +521,11 @@ class GroupSpec(msgspec.Struct, frozen=True):
             or any(mount.is_sticky for mount in self.mounts)
             or any(mount.is_network and not mount.read_only for mount in self.mounts)
         )
+
+    @property
+    def has_clients(self) -> bool:
+        """Return True if the group's ports, sites or checks show that its tasks are servers."""
+        return bool(self.ports or self.ingress or self.checks)
 
     @property
     def is_replicated(self) -> bool:

@@ -33,6 +33,7 @@ class TaskState(enum.StrEnum):
     LOST = "lost"  # the task's node was declared down, or has given the task up
 
 
+LOOP_CRASHES_MIN = 4  # this many crashes make a loop, and exhaust a job file's default restarts
 GIVE_UP_MS = 30_000  # how long an engine may be gone before its node gives up its tasks
 
 
@@ -64,7 +65,10 @@ VANISHED = TaskReason.VANISHED
 RESTART_ASKED = TaskReason.RESTART_ASKED
 PARTNER_CHANGED = TaskReason.PARTNER_CHANGED
 VOLUME_HELD = TaskReason.VOLUME_HELD
-NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED, VOLUME_HELD})
+CLEAN_EXIT = TaskReason.CLEAN_EXIT
+NO_FAILURES = frozenset(
+    {RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED, VOLUME_HELD, CLEAN_EXIT}
+)
 
 
 # The start of the status_reason of a silent node. The length of the silence follows.

@@ -111,6 +111,7 @@ class TaskReason(enum.StrEnum):
     PARTITIONED = "partitioned"
     UNHEALTHY = "unhealthy"  # the task's health checks fail
     RESTART_ASKED = "restart_requested"
+    CLEAN_EXIT = "clean_exit"  # the task exited with code 0, and its policy starts it again
     PARTNER_CHANGED = "partner_changed"  # the container whose network the task shared was replaced
     INTERRUPTED = "interrupted"  # stopped externally, by the engine, the host or `docker stop`
     # the task was stopped and removed by something other than Cube, leaving no trace

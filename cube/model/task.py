@@ -200,6 +200,12 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.state is TaskState.RUNNING and self.health in (Health.NONE, Health.HEALTHY)
 
     @property
+    def clean_exit_at_ms(self) -> int:
+        """Return when the previous attempt exited cleanly, or 0 if it ended in another way."""
+        entries = (entry for entry in self.history if entry.attempt == self.attempt)
+        return next((e.at_ms for e in entries if e.reason == TaskReason.CLEAN_EXIT), 0)
+
+    @property
     def may_serve_last(self) -> bool:
         """Return True if the task is to stop, but can still serve if no other task does."""
         reasons = (TaskReason.LAST_REPLICA, TaskReason.HANDOVER)

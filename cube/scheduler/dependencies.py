@@ -111,11 +111,7 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
         case JobType.CRON:
             return f"job {other.name} is a cron job and is never healthy"
         case JobType.BATCH:
-            done = {
-                task.slot for task in tasks if completed_by_itself(task) and up_to_date(other, task)
-            }
-            if spec.one_shot:
-                done = _still_done(other, tasks, done)
+            done = {task.slot for task in _completed(other, spec, tasks)}
             shortfall = _shortfall("completed", sum(slot < spec.count for slot in done), spec.count)
             return shortfall and shortfall + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
@@ -135,15 +131,15 @@ def _has_started(task: Task, group: GroupSpec) -> bool:
     return bool(task.started_at_ms) or task.exit_code is not None or task.attempt > 1
 
 
-def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
-    """Return the subset of `slots` that still count as completed.
-
-    A slot no longer counts if a task of another version has completed in it more recently.
-    """
+def _completed(job: Job, group: GroupSpec, tasks: list[Task]) -> list[Task]:
+    """Return the completed tasks of the slots that need not run again for the newest version."""
+    completed = [task for task in tasks if completed_by_itself(task)]
+    if not group.one_shot:
+        return [task for task in completed if up_to_date(job, task)]
     by_slot: dict[int, list[Task]] = {}
-    for task in tasks:
+    for task in completed:
         by_slot.setdefault(task.slot, []).append(task)
-    return {slot for slot in slots if has_run_once(job, by_slot[slot])}
+    return [task for task in completed if has_run_once(job, by_slot[task.slot])]
 
 
 def _last_failure(job: Job, tasks: list[Task]) -> str:
@@ -172,7 +168,7 @@ def _everywhere_problem(
         return _shortfall("healthy", sum(task.serving for task in live), len(live))
     suitable = filters.nodes_of_everywhere(state, job, spec, tasks)
     wanted = {node.id for node in suitable if node.accepts_tasks}
-    done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
+    done = {task.node_id for task in _completed(job, spec, tasks)}
     if not wanted:
         return "no node can run it yet"
     return _shortfall("completed", len(wanted & done), len(wanted))

@@ -17,12 +17,13 @@ from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
-from cube.scheduler.failures import FAILED_STATES, status_message
+from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
 from cube.scheduler.pulls import awaited_pulls
 from cube.scheduler.removed_groups import has_place
-from cube.scheduler.restart import REJECTING_NODES_MAX, up_to_date
+from cube.scheduler.restart import REJECTING_NODES_MAX, completed_by_itself, up_to_date
+from cube.scheduler.watch import mounts_data
 from cube.scheduler.work import WaitCause, WorkDraft
 
 # A deployment fails once nodes have rejected one slot's task this many times, because the nodes are
@@ -31,6 +32,9 @@ REJECTIONS_MAX = 3
 # Number of task failures in one slot after which the deployment of a job's first version fails. One
 # retry is allowed, because a group may fail merely because other groups are not ready yet.
 FIRST_FAILURES_MAX = 2
+# A task that has kept crashing for this long counts as one failure, even if its restarts are
+# unlimited. A job file's default restart policy gives up after the same time.
+CRASH_LOOP_MS = 7_000
 NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progress deadline
 # Maximum time by which one image pull may extend the progress deadline. The driver itself aborts
 # and reports a stalled pull.
@@ -55,22 +59,81 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
         if _are_databases_accepted(draft, deployment, passes):
             _set_verdict(draft, deployment, DeploymentStatus.SUCCESSFUL)
         return
-    if deployment.status is not DeploymentStatus.RUNNING:
+    writers = _new_writers(draft, deployment, passes)
+    if deployment.resumes and writers and all(task.serving for task in writers):
+        _set_verdict(draft, deployment, DeploymentStatus.RUNNING)
+    elif deployment.status is not DeploymentStatus.RUNNING:
         for group_pass in passes:
             draft.wake(group_pass.progress.due_ms)
-        return
+    elif failure := _find_failure(draft, deployment, passes, writers):
+        _fail(draft, deployment, failure[0], [failure[1]])
+    else:
+        _watch_deadline(draft, deployment, passes, writers)
+
+
+def _new_writers(
+    draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass]
+) -> list[Task]:
+    """Return the live tasks of an update that may change data which the old version would need."""
+    return [
+        task
+        for group_pass in passes
+        if deployment.may_go_back
+        and group_pass.phase.is_changed
+        and not group_pass.group.disposable
+        for task in group_pass.tasks
+        if task.live
+        and up_to_date(draft.job, task)
+        and mounts_data(draft.state, group_pass.group, task)
+    ]
+
+
+def _upgrading(job: Job, writers: Sequence[Task]) -> list[Task]:
+    """Return the writers that run but have never been healthy, as during an upgrade of their data."""
+    return [
+        task
+        for task in writers
+        if task.state is TaskState.RUNNING
+        and job.awaits_first_health(task)
+        and not crash_loop_ms(task, 0)
+    ]
+
+
+def _find_failure(
+    draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass], writers: Sequence[Task]
+) -> tuple[str, GroupSpec] | None:
+    """Return why the new version has failed and the group at fault, or None if it has not.
+
+    No verdict is reached during an upgrade of data or a migration. A rollback would interrupt it,
+    and the other tasks may be failing only because it is not over.
+    """
+    job = draft.job
+    migrations = [
+        task
+        for group_pass in passes
+        if group_pass.group.one_shot and deployment.may_go_back
+        for task in group_pass.tasks
+        if task.version == job.version
+    ]
+    is_migrating = any(task.live and task.serving and task.attempt == 1 for task in migrations)
+    if is_migrating or _upgrading(job, writers):
+        return None
+    ready_ms = [task.finished_at_ms for task in migrations if completed_by_itself(task)]
+    ready_ms += [
+        task.health_at_ms
+        for task in writers
+        if task.health is Health.HEALTHY and not task.has_lost_health
+    ]
+    since_ms = max([deployment.clock_at_ms, *ready_ms])
     for group_pass in passes:
-        failure = _failure(group_pass)
-        if failure:
-            _fail(draft, deployment, failure, [group_pass.group])
-            return
+        if failure := _failure(group_pass, since_ms):
+            return failure, group_pass.group
     for pull in draft.pulls:
         if pull.failure and pull.version == job.version and pull.reason is not StopReason.DRAIN:
             where = draft.state.name_of_node(pull.task.node_id)
             message = f"{pull.task.name} was left running on {where}: {pull.failure.message}"
-            _fail(draft, deployment, message, [job.spec.groups[pull.group]])
-            return
-    _watch_deadline(draft, deployment, passes)
+            return message, job.spec.groups[pull.group]
+    return None
 
 
 def _are_databases_accepted(
@@ -109,9 +172,13 @@ def _set_verdict(
     deployment: Deployment,
     status: DeploymentStatus,
     message: str = "",
+    *,
     roll_back: bool = False,
+    resumes: bool = False,
 ) -> None:
-    draft.verdict = DeploymentStep(draft.job.id, deployment.version, status, message, roll_back)
+    draft.verdict = DeploymentStep(
+        draft.job.id, deployment.version, status, message, roll_back, resumes
+    )
 
 
 def _fail(
@@ -126,16 +193,22 @@ def _fail(
         _set_verdict(draft, deployment, DeploymentStatus.FAILED, message, roll_back=True)
 
 
-def _failure(group_pass: GroupPass) -> str:
+def _failure(group_pass: GroupPass, since_ms: int) -> str:
     """Return a failure reason if the group's tasks show that the new version has failed.
 
-    Return "" otherwise.
+    Return "" otherwise. Failures before `since_ms` count only if they will not be retried.
     """
     rejections: dict[int, int] = {}
     failures: dict[int, int] = {}
     failure_limit = _failure_limit(group_pass.draft.job)
     nodes = min(len(group_pass.draft.state.nodes), REJECTING_NODES_MAX)
-    for task in _failed_tasks(group_pass):
+    for task in _tasks_on_trial(group_pass):
+        if task.live and crash_loop_ms(task, since_ms) >= failure_limit * CRASH_LOOP_MS:
+            causes = failures_of(task)
+            return f"{task.name} keeps failing" + (f": {causes[0].message}" if causes else "")
+        is_failed = task.state in FAILED_STATES and task.reason != PARTITIONED
+        if not is_failed or task.finished_at_ms < since_ms:
+            continue
         if task.state is TaskState.FAILED:
             failures[task.slot] = failures.get(task.slot, 0) + 1
             if failures[task.slot] >= failure_limit:
@@ -153,10 +226,10 @@ def _failure(group_pass: GroupPass) -> str:
 
 
 def _stays_unhealthy(group_pass: GroupPass) -> str:
-    """Return a failure reason if a new task has been unhealthy for `min_healthy`, or "" otherwise.
+    """Return a failure reason if a new task has lost its health for `min_healthy`, or "" otherwise.
 
     An unhealthy task never fails unless its health checks trigger a restart. Without this rule,
-    such a task would block the rollout until the deadline.
+    such a task would block the rollout until the deadline, which is meant for slow starts.
     """
     deployment = group_pass.draft.job.deployment
     if deployment is None or not (deployment.may_go_back and group_pass.phase.is_changed):
@@ -164,7 +237,8 @@ def _stays_unhealthy(group_pass: GroupPass) -> str:
     if any(check.on_failure is OnCheckFailure.RESTART for check in group_pass.group.checks):
         return ""
     for task in group_pass.tasks:
-        if task.live and task.version == deployment.version and task.health is Health.UNHEALTHY:
+        is_sick = task.health is Health.UNHEALTHY and task.has_lost_health
+        if task.live and task.version == deployment.version and is_sick:
             since_ms = max(task.health_at_ms, deployment.clock_at_ms)
             due_ms = since_ms + group_pass.group.update.min_healthy_ms
             if due_ms <= group_pass.draft.now_ms:
@@ -173,11 +247,10 @@ def _stays_unhealthy(group_pass: GroupPass) -> str:
     return ""
 
 
-def _failed_tasks(group_pass: GroupPass) -> list[Task]:
-    """Return the newest version's failed tasks that count against the deployment in progress.
+def _tasks_on_trial(group_pass: GroupPass) -> list[Task]:
+    """Return the newest version's tasks whose failures count against the deployment in progress.
 
-    Only failures since the last manual action on the deployment count. Groups that a rollback would
-    not change are ignored.
+    Groups that a rollback would not change are ignored.
     """
     deployment = group_pass.draft.job.deployment
     if deployment is None or not group_pass.phase.is_open:
@@ -187,11 +260,7 @@ def _failed_tasks(group_pass: GroupPass) -> list[Task]:
     return [
         task
         for task in group_pass.tasks
-        if task.state in FAILED_STATES
-        and task.reason != PARTITIONED
-        and task.desired is Desired.RUN
-        and task.version == deployment.version
-        and task.finished_at_ms >= deployment.clock_at_ms
+        if task.desired is Desired.RUN and task.version == deployment.version
     ]
 
 
@@ -206,8 +275,10 @@ def _failure_limit(job: Job) -> int:
     return 1 if is_update or len(job.spec.groups) == 1 else FIRST_FAILURES_MAX
 
 
-def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass]) -> None:
-    """Fail the deployment if its progress deadline has passed.
+def _watch_deadline(
+    draft: WorkDraft, deployment: Deployment, passes: Sequence[GroupPass], writers: Sequence[Task]
+) -> None:
+    """Fail the deployment if its progress deadline has passed, or pause it during an upgrade.
 
     Canaries that are waiting for manual promotion have no deadline.
     """
@@ -227,7 +298,14 @@ def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[G
     names = ", ".join(_describe_unsettled(group_pass, deployment.version) for group_pass in behind)
     limit = format_duration(max(group_pass.group.update.deadline_ms for group_pass in passes))
     message = f"no new task became healthy within {limit}; still not healthy: {names}"
-    _fail(draft, deployment, message, [group_pass.group for group_pass in behind])
+    if upgrading := _upgrading(job, writers):
+        message += (
+            f"; {upgrading[0].name} keeps running because it may be upgrading its data, and the "
+            "update will continue if it becomes healthy"
+        )
+        _set_verdict(draft, deployment, DeploymentStatus.PAUSED, message, resumes=True)
+    else:
+        _fail(draft, deployment, message, [group_pass.group for group_pass in behind])
 
 
 def _is_waiting_for_promotion(group_pass: GroupPass) -> bool:

@@ -7,6 +7,7 @@ stopped, moved, updated or restarted on request has not failed.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import assert_never
 
 from cube.model.cluster import ClusterState, Job
@@ -14,7 +15,7 @@ from cube.model.diagnostics.explain import Reason
 from cube.model.diagnostics.refusals import IMAGE_PLATFORM
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
-from cube.model.lifecycle import NO_FAILURES, TaskState
+from cube.model.lifecycle import LOOP_CRASHES_MIN, NO_FAILURES, TaskState
 from cube.model.phrases import OUT_OF_MEMORY
 from cube.model.reasons import TaskReason, cause_in, task_reason_of, with_exit_code
 from cube.model.task import Task
@@ -60,6 +61,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
             TaskReason.CHECK_FAILING
             | TaskReason.PARTITIONED
             | TaskReason.RESTART_ASKED
+            | TaskReason.CLEAN_EXIT
             | TaskReason.PARTNER_CHANGED
             | TaskReason.INTERRUPTED
             | TaskReason.VANISHED
@@ -195,7 +197,7 @@ def failures_since(task: Task, since_ms: int) -> int:
     """
     count = 0
     for before, entry in zip(task.history, task.history[1:], strict=False):
-        if entry.at_ms > since_ms:
+        if entry.at_ms > since_ms and entry.reason != TaskReason.CLEAN_EXIT:
             is_manual = entry.reason in NO_FAILURES
             has_ended = entry.state in FAILED_STATES and is_failure(entry.state, entry.reason)
             count += max(0, entry.attempt - before.attempt - is_manual) + has_ended
@@ -203,6 +205,34 @@ def failures_since(task: Task, since_ms: int) -> int:
 
 
 # Running tasks that fail repeatedly
+
+
+def crash_loop_ms(task: Task, since_ms: int) -> int:
+    """Return for how long the task has kept crashing since `since_ms`, or 0 if it has not.
+
+    This is the time between the first and the last crash that its history still shows.
+    """
+    if task.attempt <= LOOP_CRASHES_MIN or failures_since(task, since_ms) < LOOP_CRASHES_MIN:
+        return 0
+    times_ms = [
+        entry.at_ms
+        for before, entry in pairwise(task.history)
+        if entry.attempt > before.attempt
+        and entry.at_ms > since_ms
+        and entry.reason not in NO_FAILURES
+    ]
+    return times_ms[-1] - times_ms[0] if times_ms else 0
+
+
+def last_run_ms(task: Task) -> int:
+    """Return how long the task ran before its current attempt, or 0 if its history does not say."""
+    started_ms: dict[int, int] = {}
+    for entry in task.history:
+        if entry.state is TaskState.RUNNING:
+            started_ms.setdefault(entry.attempt, entry.at_ms)
+    ends_ms = (entry.at_ms for entry in task.history if entry.attempt == task.attempt)
+    ended_ms = next(ends_ms, 0)
+    return ended_ms - started_ms.get(task.attempt - 1, ended_ms)
 
 
 def flaps(job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int) -> str | None:

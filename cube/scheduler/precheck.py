@@ -61,7 +61,8 @@ def quick_check(
         # possible deadline.
         fails_ms = deadline_ms(job, 0)
         is_up = all([tally.healthy == tally.tasks for tally in tallies.values()])
-        if fails_ms is not None and fails_ms > now_ms and not is_up:
+        is_troubled = any([tally.troubled for tally in tallies.values()])
+        if fails_ms is not None and fails_ms > now_ms and not (is_up or is_troubled):
             return JobWork(wake_at_ms=fails_ms), examined
     tasks = _one_task_per_slot(state, job, draining)
     if tasks is None:
@@ -130,8 +131,8 @@ def _until_settled(
 
     Return None if the rollout needs a full reconcile now.
     """
-    if any(task.health is Health.UNHEALTHY for task in tasks):
-        return None  # an unhealthy task may mean that the rollout has failed
+    if any(task.health is Health.UNHEALTHY or task.attempt > 1 for task in tasks):
+        return None  # an unhealthy or restarted task may mean that the rollout has failed
     by_group: dict[str, list[Task]] = {}
     for task in tasks:
         by_group.setdefault(task.group, []).append(task)

@@ -118,13 +118,21 @@ def completed_by_itself(task: Task) -> bool:
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     """Return True if the slot's one-shot task has completed for `version` (0 for the newest).
 
-    Only the most recently completed task counts. For example, rolling back after a failed migration
-    does not rerun the previous migration. Rolling back after a successful migration does rerun the
-    previous one, and dependent groups wait for it to finish.
+    Only the most recently completed task counts, so a rollback after a failed migration does not
+    rerun the previous one. Neither does a rollback after a successful migration, because tools such
+    as Alembic refuse a database that is newer than their scripts.
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
-    return last is not None and up_to_date(job, last, version)
+    if last is None:
+        return False
+    version = version or job.version
+    return up_to_date(job, last, version) or any(
+        entry.is_rollback
+        and last.version < entry.version <= version
+        and job.same_container(last.group, entry.version, version)
+        for entry in job.versions
+    )
 
 
 def slot_history(

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, start_watch_ms
-from cube.model.job import MountType
+from cube.model.job import GroupSpec, MountType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.reasons import TaskReason
 from cube.model.task import Task
@@ -56,6 +56,8 @@ class GroupWatch:
 
     def milestones(self, task: Task) -> Milestones | None:
         """Return the task's milestones, or None if it is not serving or must run to completion."""
+        if exit_ms := task.attempt > 1 and task.clean_exit_at_ms:
+            return Milestones(exit_ms, exit_ms, exit_ms)  # it may never run for `min_healthy`
         full_ms = settled_at_ms(self._group, task)
         if full_ms is None:
             return None
@@ -119,11 +121,17 @@ class GroupWatch:
 
     @functools.cached_property
     def _keeps_data(self) -> bool:
-        return (
-            self._group.forbids_overlap
-            or any(one.type is MountType.BIND and not one.read_only for one in self._group.mounts)
-            or any(anonymous_volumes_of(self._state, task) for task in self._tasks)
+        return self._group.forbids_overlap or any(
+            mounts_data(self._state, self._group, task) for task in self._tasks
         )
+
+
+def mounts_data(state: ClusterState, group: GroupSpec, task: Task) -> bool:
+    """Return True if the task can write to storage that outlives it."""
+    writable = (mount for mount in group.mounts if not mount.read_only)
+    return bool(anonymous_volumes_of(state, task)) or any(
+        mount.is_engine_volume or mount.type is MountType.BIND for mount in writable
+    )
 
 
 def _longest_uptime_ms(task: Task, since_ms: int) -> int:

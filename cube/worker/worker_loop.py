@@ -693,7 +693,10 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
     is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))
-    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits, is_database)
+    is_updating = job is not None and job.awaits_first_health(task)
+    return i.AssignedTask(
+        task, group, job_type, uses, digest, copies, stays, waits, is_database, is_updating
+    )
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

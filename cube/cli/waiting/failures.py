@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.cli.exits import clean
-from cube.cli.job_state import ENDED, display_state, serves
+from cube.cli.job_state import ENDED, display_state, exits_cleanly, serves
 from cube.client.client import Client
 from cube.client.errors import ClientError
 from cube.model.phrases import ROLLED_BACK_TO
@@ -73,7 +73,12 @@ def _culprit(tasks: Sequence[TaskView]) -> TaskView | None:
     failed = [task for task in has_run if task.state == "failed"]
     if failed:
         return max(failed, key=lambda task: (task.finished_at or "", task.id))
-    waiting = [task for task in has_run if task.state not in ENDED and not serves(task)]
+    # A task that keeps crashing may be between two crashes, or already stopped by the rollback.
+    waiting = [
+        task
+        for task in has_run
+        if (task.restarts or not (task.state in ENDED or serves(task))) and not exits_cleanly(task)
+    ]
     return max(waiting, key=lambda task: (task.restarts, task.id), default=None)
 
 

@@ -19,6 +19,7 @@ from cube.cli.exits import FAILED, TIMED_OUT, UNPLACED, CommandError
 from cube.cli.explanations import print_explanations
 from cube.cli.job_state import (
     ENDED,
+    exits_cleanly,
     is_done,
     is_surplus,
     is_unplaceable,
@@ -43,6 +44,7 @@ from cube.client.errors import ApiProblem
 from cube.model.deployment import start_watch_ms
 from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
 from cube.model.job import UpdatePolicy
+from cube.model.lifecycle import LOOP_CRASHES_MIN, NO_FAILURES
 from cube.model.task import PULLING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
@@ -99,6 +101,7 @@ class Watch:
         self._due_at: str | None = None
         self._is_new = is_new
         self._ended_before: set[str] = set()  # ids of tasks that ended before the wait began
+        self._attempts_before: dict[str, int] = {}  # the tasks' attempts when the wait began
         # local time at which each serving task came up, keyed by (task id, attempt)
         self._serving_since: dict[tuple[str, int], float] = {}
         # reason for the rollback, or None if no rollback has started
@@ -135,6 +138,7 @@ class Watch:
         if not self._is_new:
             before = self._client.tasks(self._job)
             self._ended_before = {task.id for task in before if task.state in ENDED}
+            self._attempts_before = {task.id: task.attempt for task in before}
         while True:
             job = self._client.job(self._job)
             self._all_tasks = self._client.tasks(self._job)
@@ -199,14 +203,22 @@ class Watch:
         return not is_late and not self._newly_failed(("failed", "rejected"))
 
     def _newly_failed(self, states: Sequence[str]) -> list[TaskView]:
-        """Return the version's tasks that have entered any state in `states` since waiting began."""
+        """Return the version's tasks that have entered any state in `states` since waiting began.
+
+        A task that keeps crashing counts as failed, because its restarts may be unlimited.
+        """
         return [
             task
             for task in self._all_tasks
-            if task.state in states
+            if ("failed" if self._has_crashed_again(task) else task.state) in states
             and task.version == self._version
             and task.id not in self._ended_before
         ]
+
+    def _has_crashed_again(self, task: TaskView) -> bool:
+        attempts_min = max(LOOP_CRASHES_MIN, self._attempts_before.get(task.id, 0))
+        is_down = task.state == "pending" and task.reason not in NO_FAILURES
+        return is_down and task.attempt > attempts_min
 
     def _is_steady(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
         """Return True if all tasks are placed and have been healthy for long enough.
@@ -230,7 +242,7 @@ class Watch:
         if all(
             at - self._serving_since[task.id, task.attempt] >= _watch_s(job, task, failed)
             for task in tasks
-            if serves(task)
+            if serves(task) and not exits_cleanly(task)
         ):
             return True
         self._report_watching(job, tasks)
@@ -265,7 +277,7 @@ class Watch:
                 FAILED, what, why, f"{logs}\n{show}" if _has_run(version_tasks) else show
             )
         if found.status == "paused":
-            hint = f"cube deployment resume {found.id}\ncube deployment fail {found.id}"
+            hint = f"{logs}\ncube deployment resume {found.id}\ncube deployment fail {found.id}"
             return CommandError(FAILED, f"{what} is paused", why, hint)
         if (self._unplaced_slots or any(map(is_unplaceable, tasks))) and not any(
             task.state in ("failed", "rejected") for task in version_tasks

@@ -32,6 +32,7 @@ DELAYS_MS = {
     FindingCode.TASKS_FAILING: 15_000,
     FindingCode.JOB_FAILED: 0,
     FindingCode.ROLLOUT_FAILED: 0,
+    FindingCode.ROLLOUT_PAUSED: 0,
     FindingCode.RUN_FAILED: 0,
     FindingCode.RUN_STUCK: 0,
     FindingCode.OUT_OF_MEMORY: 0,

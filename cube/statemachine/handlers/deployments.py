@@ -24,11 +24,14 @@ from cube.model.deployment import (
 )
 from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobType
+from cube.model.levels import SINCE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.phrases import version_is_back
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, autoscaling, images, network
+
+_ROLLBACK_LEVEL = SINCE["JobVersion.is_rollback"]
 
 
 def add_version(
@@ -38,6 +41,7 @@ def add_version(
     *,
     rolls_back: int = 0,
     may_restore_groups: bool = False,
+    is_rollback: bool = False,
 ) -> Job:
     """Return a copy of the job with `wanted` as its newest version. The copy is not stored yet.
 
@@ -64,6 +68,7 @@ def add_version(
         version=job.version + 1,
         created_at_ms=draft.now_ms,
         stable=False,
+        is_rollback=is_rollback and wanted.stable and draft.level >= _ROLLBACK_LEVEL,
         looked_up=images.looked_up(draft, pins),
     )
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
@@ -197,11 +202,17 @@ def reopen(draft: Draft, job: Job) -> Job:
 
 
 def _with_status(
-    draft: Draft, job: Job, deployment: Deployment, status: DeploymentStatus, message: str
+    draft: Draft,
+    job: Job,
+    deployment: Deployment,
+    status: DeploymentStatus,
+    message: str,
+    *,
+    resumes: bool = False,
 ) -> Job:
     """Return the job with the deployment's status and message updated."""
     after = msgspec.structs.replace(
-        deployment, status=status, message=message, status_at_ms=draft.now_ms
+        deployment, status=status, message=message, status_at_ms=draft.now_ms, resumes=resumes
     )
     return msgspec.structs.replace(
         job,
@@ -212,7 +223,7 @@ def _with_status(
 
 
 def step(draft: Draft, item: DeploymentStep) -> bool:
-    """Apply the leader's decision that a deployment has succeeded or failed.
+    """Apply the leader's decision that a deployment has succeeded, failed, paused or resumed.
 
     Do nothing if the job or its deployment has changed since the decision.
     """
@@ -227,7 +238,9 @@ def step(draft: Draft, item: DeploymentStep) -> bool:
         or deployment.status is item.status
     ):
         return False
-    job = _with_status(draft, job, deployment, item.status, item.message)
+    if item.status is DeploymentStatus.RUNNING:
+        deployment = msgspec.structs.replace(deployment, clock_at_ms=draft.now_ms)
+    job = _with_status(draft, job, deployment, item.status, item.message, resumes=item.resumes)
     if item.status is DeploymentStatus.SUCCESSFUL:
         job = _succeeded(draft, job, deployment)
     kind = ""
@@ -266,7 +279,7 @@ def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
         actor=f"rollback of version {deployment.version}",
         reason="",
     )
-    return add_version(draft, job, wanted, rolls_back=deployment.version)
+    return add_version(draft, job, wanted, rolls_back=deployment.version, is_rollback=True)
 
 
 def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
@@ -288,7 +301,7 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
     match body.action:
         case DeploymentAction.PROMOTE:
             return _promote(draft, job, deployment, name)
-        case DeploymentAction.PAUSE if status is DeploymentStatus.PAUSED:
+        case DeploymentAction.PAUSE if status is DeploymentStatus.PAUSED and not deployment.resumes:
             return Done(changed=False)
         case DeploymentAction.PAUSE:
             job = _with_status(draft, job, deployment, DeploymentStatus.PAUSED, "paused by hand")

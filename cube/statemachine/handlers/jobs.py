@@ -108,6 +108,7 @@ def _new_version(
     kind: str,
     *,
     may_restore_groups: bool = False,
+    is_rollback: bool = False,
 ) -> Outcome:
     spec, before = wanted.spec, job
     refusal = (
@@ -123,7 +124,9 @@ def _new_version(
         job = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
     else:
         wanted = msgspec.structs.replace(wanted, actor=draft.actor, reason="")
-        job = deployments.add_version(draft, job, wanted, may_restore_groups=may_restore_groups)
+        job = deployments.add_version(
+            draft, job, wanted, may_restore_groups=may_restore_groups, is_rollback=is_rollback
+        )
     draft.put_job(runs.sync_schedule(draft, before, job), kind)
     follow_spec(draft, job)
     repositories.remove_old_bundles(draft, job.name)
@@ -244,7 +247,7 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
     wanted = msgspec.structs.replace(
         with_current_counts(job, entry), format=job.versions[-1].format
     )
-    return _new_version(draft, job, wanted, "rolled_back")
+    return _new_version(draft, job, wanted, "rolled_back", is_rollback=True)
 
 
 def stop(draft: Draft, body: c.StopJob) -> Outcome:

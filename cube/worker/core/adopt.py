@@ -13,7 +13,7 @@ from cube.model.backoff import doubling_ms
 from cube.model.commands import TaskReport
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import ENDED, NO_FAILURES, Health, TaskState
+from cube.model.lifecycle import CLEAN_EXIT, ENDED, NO_FAILURES, Health, TaskState
 from cube.model.reasons import TaskReason, cause_in
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
@@ -110,6 +110,8 @@ def adopt(
     assert local.phase is Phase.HELD
     local.placed_ms = step.now_ms - max(0, leader_now_ms - task.created_at_ms)
     local.restarts_ms = restart_times(task, leader_now_ms, step.now_ms)
+    if task.started_at_ms:
+        local.started_ms = step.now_ms - max(0, leader_now_ms - task.started_at_ms)
     _note_reported_failure(local, task, found, step)
     is_over = task.ended and not (task.state is TaskState.LOST and local.is_wanted)
     if is_over or local.end is not None:
@@ -187,7 +189,7 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
         policy = local.group.restart
         recent = [at for at in local.restarts_ms if at > step.now_ms - policy.window_ms]
         delay_ms = doubling_ms(len(recent), policy.delay_ms, policy.max_delay_ms)
-        if task.reason == HOLD.reason:
+        if task.reason in (HOLD.reason, CLEAN_EXIT):
             delay_ms = 0
         waited_ms = max(0, leader_now_ms - task.state_at_ms)
         local.is_touched = True

@@ -18,7 +18,7 @@ from cube.model.backoff import doubling_ms
 from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERRORS, TRANSIENT
 from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
+from cube.model.lifecycle import CLEAN_EXIT, ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
 from cube.model.phrases import check_failed
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.worker.core.advance import on_prepared
@@ -66,6 +66,7 @@ def on_done(
         case Phase.STARTING:
             assert observation is not None
             local.is_deaf = False
+            local.started_ms = step.now_ms
             local.view = msgspec.structs.replace(local.view, listening=())
             on_running(local, observation, fresh_checks(local.group, step.now_ms))
             apply_observation(local, observation, step)
@@ -114,10 +115,11 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     # Pending reports are merged, so this report may be the first chance to record the reason for
     # the restart in the task's history.
     reason, message = "", ""
-    if local.view.reason in NO_FAILURES:
-        reason, message = local.view.reason, local.view.message
-    elif local.failure is not None and local.acknowledged.attempt < local.attempt:
+    is_unreported = local.acknowledged.attempt < local.attempt
+    if local.failure is not None and (is_unreported or local.failure.reason == CLEAN_EXIT):
         reason, message = local.failure.reason, restarted(local.failure.message)
+    elif local.view.reason in NO_FAILURES:
+        reason, message = local.view.reason, local.view.message
     local.failure = None
     local.set_status(
         TaskState.RUNNING,
@@ -265,13 +267,11 @@ def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: Ste
     if check.spec.name == POST_START:
         _on_post_start(local, result)
         return
-    turned_bad = check.on_result(
-        result.is_healthy, result.message, step.now_ms, step.settings.probe_start_ms
-    )
+    check.on_result(result.is_healthy, result.message, step.now_ms, step.settings.probe_start_ms)
     if local.phase is not Phase.RUNNING:
         return
     report_health(local)
-    if turned_bad:
+    if result.is_healthy is False and check.status is Health.UNHEALTHY and not local.is_updating:
         _on_unhealthy(local, check)
 
 
@@ -312,7 +312,12 @@ def report_health(local: LocalTask) -> None:
     health = overall(local.checks)
     failing = [check for check in local.checks.values() if check.is_failing]
     if not failing:
-        if health is not local.view.health or local.view.reason == TaskReason.CHECK_FAILING:
+        view = local.view
+        is_recovering = view.reason in (UNHEALTHY, TaskReason.CHECK_FAILING)
+        if local.acknowledged.attempt < local.attempt and not is_recovering:
+            # The state has yet to learn why the task was restarted.
+            local.set_status(health=health, reason=view.reason, message=view.message)
+        elif health is not view.health or view.reason == TaskReason.CHECK_FAILING:
             local.set_status(health=health)
         return
     message = "; ".join(check_failed(check.spec.name, check.message) for check in failing)

@@ -16,14 +16,16 @@ import signal
 
 import msgspec
 
-from cube.model.job import JobType
+from cube.model.job import RESTARTS_UNLIMITED, JobType, RestartPolicy
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import (
+    CLEAN_EXIT,
     INTERRUPTED,
     NO_FAILURES,
     PARTITIONED,
     RESTART_ASKED,
     VANISHED,
+    Health,
     TaskState,
 )
 from cube.model.phrases import EXITED_WITH, KILLED_BY, OUT_OF_MEMORY, STOPPED
@@ -32,13 +34,14 @@ from cube.model.units import format_duration, format_size, plural
 from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
 from cube.worker.core.instructions import Drain
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
-from cube.worker.core.restart import Final, after_end
+from cube.worker.core.restart import GOOD_RUN_MS, Final, after_end
 from cube.worker.core.step import StepContext
 from cube.worker.core.time_limits import exceeded
 
 # The meaning of these exit codes in shells and in the container's init process. Other programs may
 # use them differently.
 _SHELL_CODES = {126: "command not executable?", 127: "command not found?"}
+_EXITS = ("exited", "oom_killed")  # the reasons for which a program ends by itself
 _FAILING_CHECKS = (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
 # highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
@@ -181,17 +184,38 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     if cause.reason in NO_FAILURES and not (local.task is not None and local.task.one_off):
         pause_ms = INTERRUPTION_PAUSE_MS if cause.reason in (INTERRUPTED, VANISHED) else 0
         message = f"{cause.message} (attempt {local.attempt + 1})"
+        local.quick_restarts = 0
         _schedule_next_attempt(local, cause, message, step.now_ms + pause_ms)
         return
-    policy = local.group.restart
+    _apply_restart_policy(local, cause, step)
+
+
+def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> None:
+    """Restart or finish a task whose attempt has exited or failed."""
     now_ms = step.now_ms
+    policy = local.group.restart
+    if policy.attempts == RESTARTS_UNLIMITED and cause.reason not in _EXITS:
+        # Docker's timing is for programs that exit. Other faults may be this node's.
+        policy = RestartPolicy(policy.policy)
+    is_good_run = local.started_ms is not None and now_ms - local.started_ms >= GOOD_RUN_MS
+    if is_good_run:
+        local.quick_restarts = 0
+    # A server that exits before it has served is broken, whatever its exit code.
+    has_served = is_good_run and local.view.health in (Health.NONE, Health.HEALTHY)
+    is_clean = cause.is_success and (has_served or not local.group.has_clients)
     local.restarts_ms = [at for at in local.restarts_ms if at > now_ms - policy.window_ms]
     verdict = after_end(
-        policy, local.job_type, cause.is_success, len(local.restarts_ms), local.id, local.attempt
+        policy,
+        local.job_type,
+        cause.is_success,
+        None if is_clean else len(local.restarts_ms),
+        local.quick_restarts,
+        local.id,
+        local.attempt,
     )
     if cause.reason == TaskReason.TIME_LIMIT:
         verdict = Final(TaskState.FAILED)
-    if verdict != Final(TaskState.COMPLETED):
+    if not is_clean and verdict != Final(TaskState.COMPLETED):
         step.note_failure(local, local.attempt, cause)
     if isinstance(verdict, Final):
         message = cause.message
@@ -206,7 +230,11 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
             oom_killed=cause.oom_killed,
         )
         return
-    local.restarts_ms.append(now_ms)
+    local.quick_restarts += 1
+    if is_clean:
+        cause = msgspec.structs.replace(cause, reason=CLEAN_EXIT)
+    else:
+        local.restarts_ms.append(now_ms)
     message = restarting(cause.message, verdict.delay_ms, local.attempt + 1)
     _schedule_next_attempt(local, cause, message, now_ms + verdict.delay_ms)
     local.failure = cause
@@ -217,6 +245,7 @@ def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms:
     local.attempt += 1
     local.checks = {}
     local.failure = None
+    local.started_ms = None
     local.was_started = False
     local.enter(Phase.WAITING, due_ms)
     local.set_status(

@@ -65,17 +65,13 @@ class CheckState(msgspec.Struct):
 
     def on_result(
         self, is_healthy: bool | None, message: str, now_ms: int, probe_start_ms: int
-    ) -> bool:
-        """Record a probe result, and return True if it made the check unhealthy.
-
-        A result of None counts as neither success nor failure.
-        """
+    ) -> None:
+        """Record a probe result. A result of None counts as neither success nor failure."""
         self.token = 0
         self.is_early = now_ms < self.early_until_ms
-        previous_status = self.status
         if is_healthy is None:
             self.due_ms = now_ms + self.spec.interval_ms
-            return False
+            return
         if is_healthy:
             self.successes += 1
             self.failures = 0
@@ -90,7 +86,6 @@ class CheckState(msgspec.Struct):
             if self.failures >= self.spec.unhealthy_after:
                 self.status = Health.UNHEALTHY
         self.due_ms = now_ms + self._pause_ms(now_ms, probe_start_ms)
-        return self.status is Health.UNHEALTHY and previous_status is not Health.UNHEALTHY
 
     def _pause_ms(self, now_ms: int, probe_start_ms: int) -> int:
         is_starting = self.status is Health.UNKNOWN and (

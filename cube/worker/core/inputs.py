@@ -27,6 +27,8 @@ class AssignedTask(msgspec.Struct, frozen=True):
     is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves
     is_database: bool = False  # whether one of its volumes has `standby: postgres`
+    # whether an update is waiting for it to become healthy for the first time
+    is_updating: bool = False
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):

@@ -96,6 +96,7 @@ class LocalTask:
     open_requests: int = 0  # see Drained.open_requests
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
     is_database: bool = False  # see AssignedTask.is_database
+    is_updating: bool = False  # see AssignedTask.is_updating
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task
@@ -115,6 +116,8 @@ class LocalTask:
     prepared: str | None = None
     # times of recent restarts, used to count restarts within the restart policy's time window
     restarts_ms: list[int] = field(default_factory=list)
+    quick_restarts: int = 0  # restarts since the last good run; they determine the next delay
+    started_ms: int | None = None  # when the attempt started; None if it has not
     checks: dict[str, CheckState] = field(default_factory=dict)
     # Whether to ignore the image's built-in health check. This is set for attempts started by an
     # older release, which kept tasks in service regardless of that check's result.

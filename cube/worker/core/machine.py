@@ -243,6 +243,7 @@ class Worker:
         local = local_of(item)
         local.is_last, local.awaits_ports = item.is_last, item.awaits_ports
         local.is_database = item.is_database
+        local.is_updating = item.is_updating
         self._tasks[local.id] = local
         self._touch(local.id)
         driver = self._drivers.get(local.driver)
@@ -279,6 +280,7 @@ class Worker:
         local.uses = item.uses
         local.digest = item.digest
         local.is_last = item.is_last
+        local.is_updating = item.is_updating
         if local.driver not in self._drivers:
             self._handle_missing_driver(local, item.task)
         if item.group is not None and item.group is not local.group:

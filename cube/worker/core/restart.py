@@ -19,6 +19,8 @@ from cube.model.task import Task
 
 # Add up to a tenth of the delay as jitter, to avoid a thundering herd after an outage.
 JITTER_PART = 10
+JITTER_MS_MAX = 200  # more would add up, and keep a service down for longer than Docker does
+GOOD_RUN_MS = 10_000  # a run of this length resets the delay, as in Docker
 DELAY_MS_MIN = 100  # minimum delay, so that a policy with zero delay does not cause a busy loop
 
 
@@ -37,14 +39,16 @@ def after_end(
     policy: RestartPolicy,
     job_type: JobType,
     is_success: bool,
-    recent_restarts: int,
+    recent_restarts: int | None,
+    quick_restarts: int,
     task_id: TaskId,
     attempt: int,
 ) -> RestartAfter | Final:
     """Decide whether to restart a task whose attempt ended without being asked to stop.
 
     `is_success` is True if the attempt ran and exited with code 0. `recent_restarts` is the number
-    of restarts within the policy's window.
+    of restarts within the policy's window, or None if the limit does not apply. `quick_restarts` is
+    the number of restarts since the last run of GOOD_RUN_MS.
     """
     if is_success:
         runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
@@ -52,11 +56,12 @@ def after_end(
             return Final(TaskState.COMPLETED)
     if policy.policy is RestartCondition.NEVER:
         return Final(TaskState.FAILED)
-    if recent_restarts >= policy.attempts:
+    if recent_restarts is not None and recent_restarts >= policy.attempts:
         return Final(TaskState.FAILED, exhausted=True)
-    delay_ms = doubling_ms(recent_restarts + 1, policy.delay_ms, policy.max_delay_ms)
+    delay_ms = doubling_ms(quick_restarts + 1, policy.delay_ms, policy.max_delay_ms)
     delay_ms = max(delay_ms, DELAY_MS_MIN)
-    return RestartAfter(delay_ms + spread_ms(f"{task_id}/{attempt}", delay_ms // JITTER_PART))
+    jitter_ms = min(delay_ms // JITTER_PART, JITTER_MS_MAX)
+    return RestartAfter(delay_ms + spread_ms(f"{task_id}/{attempt}", jitter_ms))
 
 
 def spread_ms(key: str, span_ms: int) -> int:

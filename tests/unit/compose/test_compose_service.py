@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.job import CheckType, DriverName, JobType, RestartCondition
+from cube.model.job import RESTARTS_UNLIMITED, CheckType, DriverName, JobType, RestartCondition
 from tests.unit.compose.composing import composed, errors, service, service_errors
 
 WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
@@ -234,9 +234,11 @@ def test_commands_and_healthchecks_accept_string_and_list_forms() -> None:
     ("restart", "policy", "attempts"),
     [
         ("no", RestartCondition.NEVER, 3), (False, RestartCondition.NEVER, 3),
-        ("always", RestartCondition.ALWAYS, 3), ("unless-stopped", RestartCondition.ALWAYS, 3),
-        ("on-failure", RestartCondition.ON_FAILURE, 3), ("on-failure:7", RestartCondition.ON_FAILURE, 7),
-        (None, RestartCondition.ON_FAILURE, 3),
+        ("always", RestartCondition.ALWAYS, RESTARTS_UNLIMITED),
+        ("unless-stopped", RestartCondition.ALWAYS, RESTARTS_UNLIMITED),
+        ("on-failure", RestartCondition.ON_FAILURE, RESTARTS_UNLIMITED),
+        ("on-failure:7", RestartCondition.ON_FAILURE, 7),
+        (None, RestartCondition.ON_FAILURE, RESTARTS_UNLIMITED),
     ],
 )  # fmt: skip
 def test_restart_key_determines_the_restart_policy_and_the_number_of_attempts(

@@ -22,6 +22,7 @@ from cube.model.job import (
 from cube.model.launch import DriverInfo
 from cube.model.levels import usable
 from cube.model.lifecycle import Health, NodeStatus
+from cube.model.listening import ANY_PORT
 from cube.model.restarts import AnnounceRestart
 from cube.model.task import Task
 from cube.scheduler.restart import RELEASE_WAIT_MS
@@ -105,22 +106,25 @@ async def test_service_that_stops_serving_gets_one_message_and_an_all_clear(faul
 
 
 @pytest.mark.parametrize(
-    ("changes", "ran_s", "is_reported"),
+    ("changes", "ran_s", "listening", "is_reported"),
     [
-        ({"ports": {"http": PortSpec()}}, 2, True),
-        ({}, 600, True),
-        ({}, 2, False),
-        ({"one_shot": True}, 600, False),
+        ({"ports": {"http": PortSpec()}}, 2, (), True),
+        ({}, 600, (ANY_PORT,), True),
+        ({}, 600, (), False),
+        ({}, 2, (ANY_PORT,), False),
+        ({"one_shot": True}, 600, (ANY_PORT,), False),
     ],
 )
 async def test_task_that_exits_with_0_is_reported_unless_it_is_a_set_up_step(
-    changes: dict[str, object], ran_s: int, is_reported: bool
+    changes: dict[str, object], ran_s: int, listening: tuple[str, ...], is_reported: bool
 ) -> None:
     rig = Rig("ops")
     rig.world.submit(web(1, restart=RestartPolicy(RestartCondition.ON_FAILURE), **changes))
     rig.world.settle()
     await rig.wait(ran_s)
-    rig.world.report(rig.world.live("web")[0], "completed", exit_code=0, released=True)
+    rig.world.report(
+        rig.world.live("web")[0], "completed", exit_code=0, released=True, listening=listening
+    )
     await schedule(rig, 44)
     assert rig.titles() == ["web.g.0 is not serving"] * is_reported
 

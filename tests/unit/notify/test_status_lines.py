@@ -15,7 +15,18 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
 from cube.model.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
 from cube.model.findings import FindingCode, Topic
-from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, RestartPolicy, UpdatePolicy
+from cube.model.job import (
+    CheckSpec,
+    CheckType,
+    JobType,
+    MountSpec,
+    MountType,
+    Overlap,
+    PortSpec,
+    RestartCondition,
+    RestartPolicy,
+    UpdatePolicy,
+)
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
@@ -84,6 +95,20 @@ def updated(count: int = 1, **changes: Any) -> Cluster:
     world = healthy()
     world.submit(web(count, **changes))
     world.roll(0)
+    return world
+
+
+def upgrading() -> Cluster:
+    world = healthy()
+    check = CheckSpec("ready", CheckType.EXEC, command=("true",))
+    data = MountSpec(MountType.BIND, "/data", "/srv/data")
+    world.submit(web(1, checks=(check,), mounts=(data,), update=UpdatePolicy()))
+    world.plan()
+    world.advance_tasks()
+    world.plan()
+    world.report(world.live("web")[0], "running", health=Health.UNKNOWN)
+    world.now_ms += UpdatePolicy().deadline_ms
+    world.plan()
     return world
 
 
@@ -190,6 +215,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     ),
     CODE.JOB_FAILED: (failed_batch, "web", "web failed"),
     CODE.ROLLOUT_FAILED: (lambda: updated(command=("broken",)), "web", "web v2 failed"),
+    CODE.ROLLOUT_PAUSED: (upgrading, "web", "web v2 is paused: no new task became healthy"),
     CODE.RUN_FAILED: (lambda: cron(1, fails=True), "nightly", "run 1 of nightly failed"),
     CODE.RUN_STUCK: (
         lambda: cron(3), "nightly",

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.deployment import DeploymentStatus
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -141,18 +140,7 @@ def test_rollback_after_a_failed_migration_does_not_rerun_the_previous_migration
     assert migrations(cluster) == [TaskState.COMPLETED, TaskState.FAILED]
 
 
-def test_rollback_after_a_successful_migration_waits_for_the_older_migration_to_rerun() -> None:
-    cluster = Cluster("a")
-    deploy(cluster, "first")
-    deploy(cluster, "second")
-    cluster.do(c.RollBackJob("web"))
-    cluster.roll(60_000)
-    assert migrations(cluster)[-1] is TaskState.RUNNING
-    assert cluster.deployment().status is DeploymentStatus.RUNNING
-    assert cluster.live("web")[0].version == 2
-
-
-def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
+def test_update_is_rolled_back_if_a_new_task_loses_its_health() -> None:
     check = CheckSpec("c", CheckType.EXEC, command=("true",), on_failure=OnCheckFailure.IGNORE)
     cluster = Cluster("a")
     cluster.submit(web(1, update=UpdatePolicy(), checks=(check,)))
@@ -161,7 +149,8 @@ def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
     cluster.plan()
     cluster.advance_tasks()
     cluster.plan()
-    cluster.report(cluster.live("web")[0].id, "running", health=Health.UNHEALTHY)
+    for health in (Health.HEALTHY, Health.UNHEALTHY):
+        cluster.report(cluster.live("web")[0].id, "running", health=health)
     cluster.plan()
     assert not cluster.deployment().rolls_back
     cluster.now_ms += 10_000

@@ -15,7 +15,7 @@ from cube.manager.forecast import forecast, forecast_job
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.commands.storage import ReportVolumes, StoreVersion, WrittenVolume
-from cube.model.deployment import DeploymentStatus
+from cube.model.deployment import DeploymentAction, DeploymentStatus
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.ids import JobId
 from cube.model.job import (
@@ -202,14 +202,17 @@ def test_rollback_replaces_one_peer_at_a_time(make: Callable[..., Groups]) -> No
     assert cluster.has_succeeded() and cluster.pauses_s() == [10, 10]
 
 
-@pytest.mark.parametrize("is_automatic", [False, True])
-def test_rollback_of_a_partial_update_replaces_one_peer_at_a_time(is_automatic: bool) -> None:
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_rollback_of_a_partial_update_replaces_one_peer_at_a_time(is_paused: bool) -> None:
     cluster = Quorum().deploy(members(5, checks=CHECK))
     cluster.is_well = lambda task: (task.group, task.version) != ("etcd4", 2)
     cluster.submit(job("db", members(5, checks=CHECK, user="2")))
     cluster.roll(60_000)
     cluster.stops.clear()
-    if not is_automatic:
+    if is_paused:
+        cluster.roll()
+        cluster.do(c.SteerDeployment("db", 2, DeploymentAction.FAIL))
+    else:
         cluster.do(c.RollBackJob("db"))
     cluster.roll()
     assert [name for _, name in cluster.stops] == ["etcd4", "etcd1", "etcd2", "etcd3"]
@@ -274,7 +277,7 @@ def test_bad_release_stops_only_one_peer() -> None:
     cluster.is_well = lambda task: task.version != 2
     cluster.deploy(members(checks=CHECK, user="2"))
     assert {name for _, name in cluster.stops} == {"etcd1"}
-    assert cluster.deployment("db").rolls_back == 2 and cluster.has_succeeded()
+    assert cluster.deployment("db").status is DeploymentStatus.PAUSED
 
 
 @pytest.mark.parametrize(("make", "sick"), [(members, "etcd3"), (chain, "copy2")])

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cube.model.job import PIDS_MAX, JobSpec
+from cube.model.job import PIDS_MAX, RESTARTS_UNLIMITED, JobSpec
 from cube.model.security.redaction import HIDDEN, hide_values
 from cube.model.security.variables import confidential_values, may_be_password
 from cube.model.views.dry_runs import ChangeView
@@ -22,6 +22,9 @@ _SERVICE_DEFAULTS = {
     "docker.new_privileges": True,
     "driver": "docker",
     "resources.pids": PIDS_MAX,
+    "reschedule.max_delay": 60,
+    "restart.attempts": RESTARTS_UNLIMITED,
+    "restart.delay": 0.1,
     "restart.policy": "on-failure",
 }
 _CHECK_DEFAULTS = {

@@ -67,7 +67,7 @@ def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
         (JobType.BATCH, RestartCondition.ON_FAILURE, 0, S.COMPLETED, 1),
         (JobType.BATCH, RestartCondition.ALWAYS, 0, S.COMPLETED, 1),
         (JobType.BATCH, RestartCondition.ON_FAILURE, 1, S.FAILED, 3),
-        (JobType.SERVICE, RestartCondition.ALWAYS, 0, S.FAILED, 3),
+        (JobType.SERVICE, RestartCondition.ALWAYS, 1, S.FAILED, 3),
         (JobType.SERVICE, RestartCondition.ON_FAILURE, 0, S.COMPLETED, 1),
         (JobType.SERVICE, RestartCondition.NEVER, 0, S.COMPLETED, 1),
         (JobType.SERVICE, RestartCondition.NEVER, 1, S.FAILED, 1),

@@ -157,17 +157,17 @@ def test_task_start_request_references_secrets_and_configs_without_their_values(
 def test_restart_delays_double_with_jitter_and_have_a_minimum() -> None:
     policy = RestartPolicy(attempts=100, delay_ms=1000, max_delay_ms=8000)
     for restarts, delay_ms in enumerate((1000, 2000, 4000, 8000, 8000)):
-        verdict = after_end(policy, JobType.SERVICE, False, restarts, TaskId("t"), restarts + 1)
+        verdict = after_end(policy, JobType.SERVICE, False, 0, restarts, TaskId("t"), restarts + 1)
         assert isinstance(verdict, RestartAfter)
         assert delay_ms <= verdict.delay_ms <= delay_ms * 1.1
     no_delay = RestartPolicy(delay_ms=0)
-    verdict = after_end(no_delay, JobType.SERVICE, False, 0, TaskId("t"), 1)
+    verdict = after_end(no_delay, JobType.SERVICE, False, 0, 0, TaskId("t"), 1)
     assert isinstance(verdict, RestartAfter)
     assert verdict.delay_ms >= 100
 
 
 def test_task_fails_without_restart_when_policy_allows_zero_attempts() -> None:
-    verdict = after_end(RestartPolicy(attempts=0), JobType.SERVICE, False, 0, TaskId("t"), 1)
+    verdict = after_end(RestartPolicy(attempts=0), JobType.SERVICE, False, 0, 0, TaskId("t"), 1)
     assert verdict == Final(TaskState.FAILED, exhausted=True)
 
 
@@ -212,10 +212,13 @@ def test_check_becomes_healthy_only_after_enough_consecutive_passes() -> None:
     assert overall({"c": state}) is Health.HEALTHY
 
 
-def test_health_check_reports_becoming_unhealthy_only_once_and_can_recover() -> None:
+def test_health_check_becomes_unhealthy_at_its_threshold_and_can_recover() -> None:
     state = CheckState(check(unhealthy_after=2), due_ms=0, grace_until_ms=0)
-    turned = [state.on_result(False, "no", n, 500) for n in range(4)]
-    assert turned == [False, True, False, False]
+    statuses = []
+    for now_ms in range(3):
+        state.on_result(False, "no", now_ms, 500)
+        statuses.append(state.status)
+    assert statuses == [Health.UNKNOWN, Health.UNHEALTHY, Health.UNHEALTHY]
     state.on_result(True, "", 5, 500)
     assert state.status is Health.HEALTHY
 
@@ -224,7 +227,8 @@ def test_check_of_an_adopted_healthy_task_starts_healthy_and_gets_no_start_perio
     group = builders.group(checks=(check(unhealthy_after=1, start_period_ms=60_000),))
     state = adopted_checks(group, Health.HEALTHY, 100)["c"]
     assert (state.status, overall({"c": state})) == (Health.HEALTHY, Health.HEALTHY)
-    assert state.on_result(False, "no", 100, 500)
+    state.on_result(False, "no", 100, 500)
+    assert state.status is Health.UNHEALTHY
     assert adopted_checks(group, Health.UNHEALTHY, 100)["c"].status is Health.UNKNOWN
 
 
