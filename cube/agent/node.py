@@ -449,6 +449,7 @@ class Node:
                     _ = group.create_task(loop, name=name)
         finally:
             opening.cancel()
+            await self.local_tasks.registries.close()
             await self.gossip.stop()
 
     def _loops(self, opening: asyncio.Task[None], on_ready: Callable[[str], None]) -> Loops:

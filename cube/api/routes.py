@@ -243,7 +243,7 @@ _NODES = (
     _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume),
     _route("GET", "/v1/forecast", _VIEWER, _READ, forecast.show_forecast, "brief"),
     _route("GET", "/v1/jobs/{job}/forecast", _VIEWER, _READ, forecast.show_job_forecast),
-    _route("GET", "/v1/nodes/{node}/absent", _VIEWER, _READ, forecast.show_absent),
+    _route("GET", "/v1/nodes/{node}/absent", _VIEWER, _READ, forecast.show_absent, "fresh"),
     _route("GET", "/v1/nodes/{node}/gc", _VIEWER, _READ, node_gc.plan_gc),
     _route("POST", "/v1/nodes/{node}/gc", _OPERATOR, _WRITE, node_gc.run_gc),
     _route("GET", "/v1/volumes", _VIEWER, _PAGE, volumes.list_volumes, "retired"),

@@ -15,6 +15,7 @@ from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.diagnostics.volume_standbys import postgres_hint, stream_cause
 from cube.model.failovers import usable_copy
+from cube.model.images.references import split_registry
 from cube.model.job import JobType
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import Volume, shared_by, volumes_of
@@ -182,6 +183,8 @@ def of_lack(job: Job, name: str, lacked: str) -> Cause:
         return Cause(f"the node that would take over does not have {lacked}", fix)
     image = lacked.partition("@")[0]
     fix = f"cube image push {image}, and run the job again"
+    if split_registry(image)[0] or job.spec.groups[name].docker.registry_secret:
+        fix = f"check that its registry is up, has the image and accepts the login, or {fix}"
     if job.spec.groups[name].docker.pull == "never":
         fix = f"load the image on the other hosts, or remove {_key(job, name, 'docker.pull')}"
     return Cause(f"the node that would take over cannot get the image {image}", fix)

@@ -8,7 +8,12 @@ from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands.storage import ReportVolumes, SeenVolume
-from cube.model.diagnostics.forecast import Surroundings, host_paths, image_of, is_pullable
+from cube.model.diagnostics.forecast import (
+    Surroundings,
+    host_paths,
+    image_of,
+    is_pulled_from_cluster,
+)
 from cube.model.diagnostics.refusals import IMAGE_ABSENT
 from cube.model.failovers import is_gone
 from cube.model.ids import JobId, NodeId
@@ -183,9 +188,10 @@ class HostLoss(Simulation):
         }
         image = image_of(job, group)
         is_stranded = (digest_in(image), self.lost) in self.surroundings.sole_copies
-        # Until a task has run, an image from a registry has no digest either.
-        is_known = bool(ran_on) or group.docker.pull == "never"
-        if image in here and (is_stranded or (is_known and not is_pullable(job, group))):
+        # Older nodes ask no registry, and list every image that has not got a digest yet.
+        is_known = bool(ran_on or digest_in(image)) or group.docker.pull == "never"
+        is_in_cluster = is_pulled_from_cluster(self.state, job, group)
+        if image in here and (is_stranded or (is_known and not is_in_cluster)):
             return image
         # An agent may not see the engine's files, and then misses a path where a task is using it.
         unseen = set[str]().union(*(absent.get(one, ()) for one in ran_on))

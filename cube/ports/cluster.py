@@ -23,7 +23,7 @@ from cube.model.commands import (
 )
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
-from cube.model.diagnostics.forecast import Forecast, Surroundings
+from cube.model.diagnostics.forecast import ExternalImage, Forecast, Surroundings
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
 from cube.model.findings import Topic
@@ -368,6 +368,13 @@ class LocalTasks(Protocol):
         """Return those of the images and absolute paths that this node does not have.
 
         Raise DriverFailed on failure.
+        """
+        ...
+
+    async def unavailable(self, images: Collection[ExternalImage], *, is_fresh: bool) -> set[str]:
+        """Return the references of the images that their registries do not offer to this node.
+
+        Earlier answers are used unless `is_fresh` is True.
         """
         ...
 

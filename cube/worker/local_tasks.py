@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from cube.asyncutil.timeouts import within
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.forecast import ExternalImage
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
 from cube.model.images.references import canonical, digest_in
@@ -33,6 +34,7 @@ from cube.worker.attachments import Attachments
 from cube.worker.checks import CheckAnswers
 from cube.worker.frozen_tasks import when_thawed
 from cube.worker.interruptions import Interruptions, WatchedSession
+from cube.worker.registry_answers import RegistryAnswers
 from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
@@ -92,6 +94,7 @@ class DriverTasks:
         self._clock = clock
         self._on_exec = on_exec
         self.checks = CheckAnswers(clock)
+        self.registries = RegistryAnswers(self._look_up, login_of, clock)
         self.usage = UsageHistory(self.stats)
         self._stats_limits = defaultdict[str, asyncio.Semaphore](
             lambda: asyncio.Semaphore(STATS_REQUESTS_MAX)
@@ -289,6 +292,12 @@ class DriverTasks:
             if present.isdisjoint((digest_in(image), canonical(image.partition("@")[0])))
         ]
         return found + await asyncio.to_thread(lambda: list(filter(_is_missing, paths)))
+
+    async def unavailable(self, images: Collection[ExternalImage], *, is_fresh: bool) -> set[str]:
+        return await self.registries.unavailable(images, is_fresh=is_fresh)
+
+    async def _look_up(self, reference: str, image: ExternalImage) -> str:
+        return await self.image_digest(reference, image.secret, is_anonymous=image.is_anonymous)
 
     async def volume_names(self) -> list[str]:
         found: set[str] = set()

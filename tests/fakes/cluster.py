@@ -18,7 +18,7 @@ from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
-from cube.model.diagnostics.forecast import Forecast, Surroundings
+from cube.model.diagnostics.forecast import ExternalImage, Forecast, Surroundings
 from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
 from cube.model.findings import Topic
@@ -308,6 +308,9 @@ class FakeLocalTasks:
 
     async def absent(self, needs: Collection[str]) -> list[str]:
         return sorted(self.lacks.intersection(needs))
+
+    async def unavailable(self, images: Collection[ExternalImage], *, is_fresh: bool) -> set[str]:
+        return {image.reference for image in images if image.name not in self.tags}
 
     async def volume_names(self) -> list[str]:
         if self.failure is not None:

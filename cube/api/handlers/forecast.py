@@ -20,20 +20,22 @@ from cube.api.forwarding import read_from
 from cube.api.lookup import find_job, find_node
 from cube.api.render_volumes import standby_view
 from cube.images.core.blob_placement import sole_copies
-from cube.model.cluster import ClusterState, Node
+from cube.model.cluster import ClusterState, Job, Node
 from cube.model.commands import SubmitJob
 from cube.model.diagnostics.forecast import (
     Forecast,
     Surroundings,
+    external_image,
     host_paths,
     image_of,
-    is_pullable,
+    is_pulled_from_cluster,
+    registry_wait_s,
 )
 from cube.model.diagnostics.volume_standbys import WatchedSet
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
-from cube.model.job import JobSpec, JobType
+from cube.model.job import GroupSpec, JobSpec, JobType
 from cube.model.lifecycle import NodeStatus
 from cube.model.units import format_duration, listed, plural
 from cube.model.views.forecast import (
@@ -60,14 +62,16 @@ LARGE_WAIT_S = 0.3
 DEPLOY_TASKS_MAX = 2_000
 DEPLOY_COUNT_MAX = 50
 NAMES_SHOWN_MAX = 3
+REGISTRIES_LEVEL = 6  # older nodes ask no registries, and refuse the parameter `fresh`
 
 
 async def show_forecast(call: Call) -> Reply[ForecastView]:
     """Show which jobs would stay up, recover or stay down if any one host failed."""
     is_brief, age_ms = query.flag(call.query, "brief"), 0
     if not is_brief:
+        facts = await surroundings(call, call.api.cluster.state(), is_fresh=True)
         async with call.api.plan_queue.turn(call.actor):
-            found = call.api.forecasts.put(_key(call.api.cluster), await _compute(call))
+            found = call.api.forecasts.put(_key(call.api.cluster), await _compute(call, facts))
     elif recent := await recent_forecast(call):
         found = recent
     elif last := call.api.forecasts.last():
@@ -256,9 +260,9 @@ def _key(cluster: Cluster) -> Hashable:
     return None if _size(state) > LARGE else state.index, voters.voters, voters.silent
 
 
-async def _compute(call: Call) -> Forecast:
+async def _compute(call: Call, facts: Surroundings | None = None) -> Forecast:
     state = call.api.local_view.of(call.api.cluster.state(), call.api.now_ms())
-    return await call.api.cluster.forecast(state, await surroundings(call, state))
+    return await call.api.cluster.forecast(state, facts or await surroundings(call, state))
 
 
 def voters_of(cluster: Cluster) -> Surroundings:
@@ -272,8 +276,11 @@ def voters_of(cluster: Cluster) -> Surroundings:
     return Surroundings(voters=voters, silent=frozenset(silent) - ready)
 
 
-async def surroundings(call: Call, state: ClusterState) -> Surroundings:
-    """Gather the facts for a forecast. Nodes are asked only if a job needs what they may lack."""
+async def surroundings(call: Call, state: ClusterState, *, is_fresh: bool = False) -> Surroundings:
+    """Gather the facts for a forecast. Nodes are asked only if a job needs what they may lack.
+
+    With `is_fresh`, they ask the images' registries again, which takes longer.
+    """
     cluster, sole = call.api.cluster, await asyncio.to_thread(sole_copies, state)
     absent: dict[NodeId, frozenset[str]] = {}
     turns = asyncio.Semaphore(ASKS_MAX)
@@ -282,41 +289,61 @@ async def surroundings(call: Call, state: ClusterState) -> Surroundings:
         with contextlib.suppress(Problem, DriverFailed):
             async with turns:
                 if node.id == cluster.node_id():
-                    found = await _absent_here(call, state)
+                    found = await _absent_here(call, state, is_fresh)
                 else:
-                    path = f"/v1/nodes/{node.id}/absent"
-                    found = await read_from(call, node, path, AbsentView, ASK_TIMEOUT_S)
+                    found = await _absent_there(call, node, is_fresh)
             absent[node.id] = frozenset(found.items)
 
     if len(state.nodes) > 1 and any(_local_needs(state, {digest for digest, _ in sole})):
         alive = {one.node_id for one in cluster.members() if one.state == "alive"}
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ASK_TIMEOUT_S):
+            async with asyncio.timeout(ASK_TIMEOUT_S + registry_wait_s(is_fresh)):
                 await asyncio.gather(*(ask(one) for one in state.nodes.values() if one.id in alive))
     return msgspec.structs.replace(voters_of(cluster), absent=absent, sole_copies=sole)
 
 
+def _groups(state: ClusterState) -> Iterator[tuple[Job, GroupSpec]]:
+    jobs = (job for job in state.jobs.values() if job.listed and not job.stopped)
+    return ((job, group) for job in jobs for group in job.spec.groups.values())
+
+
 def _local_needs(state: ClusterState, rare_digests: set[str]) -> Iterator[str]:
     """Yield the host paths that jobs use, and the images that a node may be unable to pull."""
-    for job in state.jobs.values():
-        for group in job.spec.groups.values() if job.listed and not job.stopped else ():
-            yield from host_paths(group)
-            if not is_pullable(job, group) or digest_in(image_of(job, group)) in rare_digests:
-                yield image_of(job, group)
+    for job, group in _groups(state):
+        yield from host_paths(group)
+        is_rare = digest_in(image_of(job, group)) in rare_digests
+        if group.image and (is_rare or not is_pulled_from_cluster(state, job, group)):
+            yield image_of(job, group)
 
 
 async def show_absent(call: Call) -> Reply[AbsentView]:
-    """List the host paths and local-only images that jobs need but a node does not have."""
-    node = find_node(call.state, call.path("node"))
+    """List the host paths and images that jobs need, but that a node lacks and may not get."""
+    node, is_fresh = find_node(call.state, call.path("node")), query.flag(call.query, "fresh")
     if not forwarding.is_here(call, node):
-        return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/absent")
-    return call.json(await _absent_here(call, call.state))
+        return call.json(await _absent_there(call, node, is_fresh))
+    return call.json(await _absent_here(call, call.state, is_fresh))
 
 
-async def _absent_here(call: Call, state: ClusterState) -> AbsentView:
+async def _absent_there(call: Call, node: Node, is_fresh: bool) -> AbsentView:
+    path = f"/v1/nodes/{node.id}/absent"
+    limit_s = ASK_TIMEOUT_S + registry_wait_s(is_fresh)
+    parameters = {"fresh": "1"} if is_fresh and node.facts.level >= REGISTRIES_LEVEL else None
+    return await read_from(call, node, path, AbsentView, limit_s, parameters)
+
+
+async def _absent_here(call: Call, state: ClusterState, is_fresh: bool) -> AbsentView:
     def needs() -> set[str]:
         return set(_local_needs(state, {digest for digest, _ in sole_copies(state)}))
 
     wanted, tasks = await asyncio.to_thread(needs), call.api.cluster.local_tasks
-    absent = await call.run_in_slot(call.api.tools.listings, lambda: tasks.absent(wanted))
+    absent = set(await call.run_in_slot(call.api.tools.listings, lambda: tasks.absent(wanted)))
+    sources = {
+        (image_of(job, group), external_image(state, job, group))
+        for job, group in _groups(state)
+        if image_of(job, group) in absent
+    }
+    external = {image for _, image in sources if image is not None}
+    absent -= {image.reference for image in external}
+    absent |= {reference for reference, image in sources if image is None}
+    absent |= await tasks.unavailable(external, is_fresh=is_fresh)
     return AbsentView(tuple(sorted(absent)))

@@ -135,6 +135,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         {"type": "string", "default": "api", "examples": ["files shop"]},
     ),
     "prefix": ("Only jobs whose names start with this prefix.", _TEXT),
+    "fresh": ("1: ask the images' registries again, instead of using earlier answers.", _FLAG),
     "brief": ("1: only the verdict, which may be cached in a large cluster.", _FLAG),
     "dry_run": ("1: choose the task and the port, but do not connect.", _FLAG),
     "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),

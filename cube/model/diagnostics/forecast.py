@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import msgspec
 
-from cube.model.cluster import Job
+from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.dry_run import JobEffect
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in, pinned
 from cube.model.job import GroupSpec, MountType
+from cube.model.security.apps import NODE_IMAGES, NameKind, owner_of
 from cube.model.storage.volumes import is_common_host_path
 from cube.model.views.forecast import HostForecastView
+
+REGISTRY_WAIT_S = 1.0  # how long a node waits for registries before it uses their earlier answers
+FRESH_REGISTRY_WAIT_S = 12.0  # a driver gives up on a silent registry after 10 s
+
+
+class ExternalImage(NamedTuple):
+    """An image that nodes pull from a registry outside the cluster, with a group's credentials."""
+
+    reference: str  # see image_of
+    name: str  # as the job has it
+    secret: str = ""
+    is_anonymous: bool = False
 
 
 class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,7 +34,8 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
 
     - `voters`: the Raft member names (NodeFacts.member) of the voters.
     - `silent`: those of the voters that are not responding already.
-    - `absent`: the images (see image_of) and host paths that each node is known to lack.
+    - `absent`: the images (see image_of) and host paths that each node is known to lack. An
+      external image counts only if its registry does not offer it to that node.
     - `sole_copies`: the digests of cluster images, each with a node that alone has a part of it.
     """
 
@@ -51,13 +66,27 @@ def image_of(job: Job, group: GroupSpec) -> str:
     return pinned(group.image, job.versions[-1].digests.get(group.image, ""))
 
 
-def is_pullable(job: Job, group: GroupSpec) -> bool:
-    """Return False if the group can run only on nodes that have its image already.
+def is_pulled_from_cluster(state: ClusterState, job: Job, group: GroupSpec) -> bool:
+    """Return True if a node that lacks the group's image gets it from the cluster's own store."""
+    is_stored = state.repository_of(group.image, digest_in(image_of(job, group)))
+    return bool(is_stored) and group.docker.pull != "never"
 
-    An image that was built or loaded on a node has no digest, even after a task has run it.
+
+def external_image(state: ClusterState, job: Job, group: GroupSpec) -> ExternalImage | None:
+    """Return what a node that lacks the group's image asks a registry for, if anything.
+
+    A digest proves nothing: containerd's store gives one to an image that was built on a node.
     """
-    has_digest = bool(digest_in(image_of(job, group)))
-    return not group.image or (group.docker.pull != "never" and has_digest)
+    if not group.image or group.docker.pull == "never" or is_pulled_from_cluster(state, job, group):
+        return None
+    app, secret = owner_of(state.apps, NameKind.JOB.of(job.name)), group.docker.registry_secret
+    may_use_host_login = not app or state.apps[app].may_use(NODE_IMAGES)
+    is_anonymous = not (secret or may_use_host_login)
+    return ExternalImage(image_of(job, group), group.image, secret, is_anonymous)
+
+
+def registry_wait_s(is_fresh: bool) -> float:
+    return FRESH_REGISTRY_WAIT_S if is_fresh else REGISTRY_WAIT_S
 
 
 def host_paths(group: GroupSpec) -> list[str]:

@@ -138,6 +138,20 @@ async def test_forecast_asks_the_other_nodes_for_an_image_that_no_registry_has()
             assert found["hosts"][0]["jobs"][0]["outcome"] == outcome
 
 
+@pytest.mark.parametrize(("is_offered", "outcome"), [(True, "comes_back"), (False, "stays_down")])
+async def test_image_with_a_digest_counts_only_if_its_registry_offers_it(
+    is_offered: bool, outcome: str
+) -> None:
+    world, image = World(), f"registry.test/shop@sha256:{64 * 'a'}"
+    world.running(job("shop", {"g": group(driver=DriverName.DOCKER, image=image)}), "n1")
+    async with served(world) as api, served(world, "n2") as other:
+        api.cluster.voters = ("n2",)
+        other.local_tasks.lacks = {image}
+        other.local_tasks.tags = {image: "digest"} if is_offered else {}
+        found: Any = await api.get("/v1/forecast")
+        assert found["hosts"][0]["jobs"][0]["outcome"] == outcome
+
+
 async def test_app_token_gets_the_forecast_of_its_own_jobs_only() -> None:
     world = three()
     world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))

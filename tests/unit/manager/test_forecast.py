@@ -180,7 +180,7 @@ def test_mass_failure_delays_replacements_or_prevents_them() -> None:
     [
         ({}, "shop:1", "bc", "stays_down"),
         ({}, "shop:1", "b", "comes_back"),
-        ({"image": f"shop@{DIGEST}"}, f"shop@{DIGEST}", "bc", "comes_back"),
+        ({"image": f"shop@{DIGEST}"}, f"shop@{DIGEST}", "bc", "stays_down"),
         (
             {"image": f"shop@{DIGEST}", "docker": DockerOptions(pull="never")},
             f"shop@{DIGEST}",

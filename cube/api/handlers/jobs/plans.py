@@ -281,8 +281,9 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
 
 
 async def _plan_loss(call: Call, state: ClusterState, node: Node) -> Reply[NodePlanView]:
+    facts = await surroundings(call, state, is_fresh=True)
     async with call.api.plan_queue.turn(call.actor):
-        found = await call.api.cluster.forecast(state, await surroundings(call, state), node.id)
+        found = await call.api.cluster.forecast(state, facts, node.id)
         cut = "stopped: predicting the rest would take too long" if found.unchecked else ""
         host = next(iter(found.hosts), None)
         plan = await asyncio.to_thread(_node_plan, state, node, "lose", found.effects, cut)
