@@ -30,7 +30,7 @@ from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.forecast import Forecast, Surroundings
-from cube.model.diagnostics.missing_data import missing_data_warnings
+from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_warnings
 from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
@@ -293,7 +293,9 @@ class ClusterView:
             Topic.LOST_VOLUMES: [
                 *self._lost_volumes.of(state.volumes),
                 *missing_data_warnings(state),
+                *emptied_warnings(state, now_ms, is_suspicious=True),
             ],
+            Topic.EMPTIED_VOLUMES: emptied_warnings(state, now_ms, is_suspicious=False),
             Topic.STANDBYS: standby_warnings(state, now_ms),
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
             Topic.DRIVERS: silent_drivers(state),

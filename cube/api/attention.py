@@ -63,6 +63,7 @@ REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
 # These warnings describe planned work, a choice or the cluster's size, so they are only notes.
 EXPECTED_TOPICS = frozenset(
     {Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES, Topic.JOIN_TOKENS}
+    | {Topic.EMPTIED_VOLUMES}
 )
 
 Explain = Callable[[ClusterState, str], list[Explanation]]

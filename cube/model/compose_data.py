@@ -14,7 +14,7 @@ from cube.model.commands.storage import AdoptVolume
 from cube.model.ids import NodeId
 from cube.model.job import JobSpec, JobType, MountType
 from cube.model.parsing.addresses import is_loopback
-from cube.model.storage.anonymous import clean_path, is_same_name, keeps_volume_at
+from cube.model.storage.anonymous import clean_path, is_same_name, is_scratch, keeps_volume_at
 from cube.model.storage.similar_names import is_similar
 from cube.model.views.volumes import ComposeVolume
 from cube.model.volume_claims import all_volumes, records_named, unassigned_copies
@@ -168,7 +168,8 @@ def _places_in_job(spec: JobSpec, search: Search, node: Node, volume: ComposeVol
         return [Found(node, volume, volume.name)] if volume.name in search.names else []
     for name in sorted(one for one in search.groups if is_same_name(one, volume.service)):
         if keeps_volume_at(spec.groups[name], volume.target):
-            return [Found(node, volume, "", name)]
+            is_data = not is_scratch(spec.groups[name], volume.target)
+            return [Found(node, volume, "", name)] if is_data else []
         # An anonymous volume that has options, or is shared, gets a name when the file is read.
         for mount in spec.groups[name].mounts if not volume.slot else ():
             is_made_up = is_same_name(mount.source, f"{spec.name}_{name}{volume.target}")

@@ -59,6 +59,7 @@ class Topic(enum.StrEnum):
     RESTARTS = "restarts"
     STATE_COPIES = "state_copies"
     LOST_VOLUMES = "lost_volumes"
+    EMPTIED_VOLUMES = "emptied_volumes"
     STANDBYS = "standbys"
     VOLUME_BACKUPS = "volume_backups"
     DRIVERS = "drivers"

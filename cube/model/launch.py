@@ -106,7 +106,8 @@ class LaunchCopy(msgspec.Struct, frozen=True):
     """The engine volume that holds a named volume's data. See cube.model.storage.operations.
 
     If `must_exist` is True, the driver must not create the volume or fill it with the image's
-    files. No task starts if it holds less than `expected`. `target` is set for an anonymous volume.
+    files. No task starts if it holds less than `expected`. `target` is set for an anonymous volume,
+    which is mounted only if the image or `docker.volumes` declares that path.
     """
 
     engine_name: str
@@ -181,6 +182,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
     # the stopped task whose files this one takes over, as after `docker compose stop` and `start`
     resumes: TaskId = TaskId("")
+    follows: TaskId = TaskId("")  # the slot's ended task, whose scratch volumes this one takes over
 
     def copy_of(self, volume: str) -> LaunchCopy:
         """Return the engine volume that currently holds a named volume's data.

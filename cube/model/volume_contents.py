@@ -1,27 +1,30 @@
 """Decide which volumes a task mounts, what they must hold, and when their data is missing.
 
-Cube never starts a task on empty storage where data is known or expected. Nobody can see who has
-deleted a file, so a spool that its task has drained looks like a database that lost its data. They
-differ in what happens next. An emptied volume counts as missing until one of these shows that its
-tasks do not mind, and from then on it may be empty:
+Nobody can see who has deleted a file, so a spool that its task has drained looks like a database that
+lost its data. If a task may have emptied the volume, it may therefore start again. The standby's copy
+and the backups are kept, and the event is reported, unless it has become a routine.
 
-- They all keep running, and either fill it again or last for EMPTY_RUN_MS.
-- A task that runs to completion leaves it empty, and succeeds.
-- A service empties it while it is being stopped.
+A volume is *missing*, and no task starts with it, if it was deleted, was replaced by an empty one, or
+was emptied while no task could write to it. So is an emptied database with a streaming standby.
+
+Below EMPTIED_LEVEL, an emptied volume is missing until its tasks fill it again, last for EMPTY_RUN_MS
+or end in a way that `may_have_emptied` accepts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands.storage import SeenVolume
 from cube.model.derived import once_per_change
+from cube.model.dropped_volumes import dropped_volumes_of
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import DriverName, GroupSpec, JobType
 from cube.model.launch import LaunchCopy
+from cube.model.levels import SINCE
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.reasons import StopReason
@@ -31,6 +34,8 @@ from cube.model.storage.volumes import Volume, volumes_of, written_by
 from cube.model.task import Task
 from cube.model.volume_claims import records_named
 
+EMPTIED_LEVEL = SINCE["VolumeData.emptied_at_ms"]
+ROUTINE_MS = 8 * 86_400_000  # a spool holds its files for less, even if it is emptied only weekly
 EMPTY_RUN_MS = 90_000  # PostgreSQL runs on for up to a minute without its files
 _STOPPED = (0, 137, 143)  # the exit codes of a clean stop, SIGKILL and SIGTERM
 
@@ -96,8 +101,13 @@ def may_keep_data(state: ClusterState, task: Task) -> bool:
     return job.spec.type in (JobType.SERVICE, JobType.SYSTEM) and not group.disposable
 
 
-def resumed_by(state: ClusterState, task: Task) -> TaskId:
-    """Return the stopped task on the same node that this one carries on from, or ""."""
+def offered_volumes(state: ClusterState, task: Task) -> list[Volume]:
+    """Return the dropped volumes that the task gets if its image declares them."""
+    return dropped_volumes_of(state, task) if may_keep_data(state, task) else []
+
+
+def preceded_by(state: ClusterState, task: Task) -> TaskId:
+    """Return the slot's previous task on the same node if it has ended, or else ""."""
     if not task.placed_reason or not may_keep_data(state, task):
         return TaskId("")
     slot = task.job_id, task.group, task.slot
@@ -108,6 +118,12 @@ def resumed_by(state: ClusterState, task: Task) -> TaskId:
         if other.state is not TaskState.REJECTED  # it never had a container
     ]
     last = max(earlier, key=lambda other: other.fence, default=None)
+    return last.id if last is not None and last.ended else TaskId("")
+
+
+def resumed_by(state: ClusterState, task: Task) -> TaskId:
+    """Return the stopped task on the same node that this one carries on from, or ""."""
+    last = state.tasks.get(preceded_by(state, task))
     if last is None or not is_resumable(state.jobs[task.job_id], last, task.version):
         return TaskId("")
     return last.id
@@ -169,6 +185,59 @@ def after_seeing(
 ) -> VolumeData:
     """Return a volume's record, updated with what its node has found in it."""
     is_missing = seen.contents < expected_contents(state, data.node_id, data.name)
+    if state.level < EMPTIED_LEVEL:
+        return _after_seeing_at_level_5(state, data, seen, now_ms, is_missing)
+    data = msgspec.structs.replace(data, is_unchanged=seen.is_unchanged)
+    contents = max(data.contents, seen.contents)
+    if is_missing:
+        is_same = seen.contents is not Contents.ABSENT and data.identity in ("", seen.identity)
+        if not (is_same and seen.is_left_by_task):
+            return msgspec.structs.replace(data, missing_since_ms=data.missing_since_ms or now_ms)
+        data = after_emptying(data, now_ms)
+        contents = seen.contents
+    if contents is not data.contents or (contents and not data.contents_at_ms):
+        data = msgspec.structs.replace(data, contents=contents, contents_at_ms=now_ms)
+    return msgspec.structs.replace(data, missing_since_ms=0, identity=seen.identity)
+
+
+def after_emptying(data: VolumeData, now_ms: int) -> VolumeData:
+    """Return the record of a volume that its tasks have emptied. A routine changes nothing."""
+    was_long_filled = 0 < data.contents_at_ms < now_ms - ROUTINE_MS
+    if data.may_be_empty and not was_long_filled:
+        return data
+    is_suspicious = was_long_filled and not data.may_be_empty
+    return msgspec.structs.replace(
+        data, may_be_empty=True, emptied_at_ms=now_ms, is_suspicious=is_suspicious
+    )
+
+
+def may_be_emptying(state: ClusterState, data: VolumeData, started: Container[TaskId] = ()) -> bool:
+    """Return True if a task may have emptied the volume since its node last looked.
+
+    A node looks before it reports the end of a task, but cannot do so for one that is lost.
+    `started` holds the tasks whose start the state may not show yet.
+    """
+    if state.level < EMPTIED_LEVEL or data.is_replicated:
+        return False
+
+    def has_run(task: Task) -> bool:
+        # A start that is refused for lack of the data uses up an attempt too.
+        has_restarted = task.attempt > 1 and not data.missing_since_ms
+        return bool(task.started_at_ms) or task.id in started or has_restarted
+
+    writers = [
+        task
+        for task in sorted(state.tasks_of_node(data.node_id), key=lambda task: task.fence)
+        if has_run(task) and _writes_to(state, task, data.name)
+    ]
+    newest = {(task.job_id, task.group, task.slot): task for task in writers}
+    is_lost = any(task.state is TaskState.LOST for task in newest.values())
+    return is_lost or not all(task.ended for task in writers)
+
+
+def _after_seeing_at_level_5(
+    state: ClusterState, data: VolumeData, seen: SeenVolume, now_ms: int, is_missing: bool
+) -> VolumeData:
     since_ms, may_be_empty = data.missing_since_ms, data.may_be_empty
     if seen.contents is not Contents.ABSENT and data.contents > Contents.EMPTY:
         is_outlived = since_ms and (not is_missing or now_ms >= since_ms + EMPTY_RUN_MS)
@@ -256,9 +325,10 @@ def launch_copies(state: ClusterState, task: Task) -> dict[str, LaunchCopy]:
     if job and group and job.one_off and job.one_off.standby_volume:
         copy = LaunchCopy(job.one_off.standby_volume, must_exist=True, expected=Contents.EMPTY)
         return dict.fromkeys(volumes_of(group), copy)
-    targets = {record.name: record.target for record in anonymous_volumes_of(state, task)}
+    anonymous = (*anonymous_volumes_of(state, task), *offered_volumes(state, task))
+    targets = {record.name: record.target for record in anonymous}
     copies = {}
-    for name in mounted_by(state, task):
+    for name in (*mounted_by(state, task), *targets):
         data = state.storage.data_of(task.node_id, name)
         expected = expected_contents(state, task.node_id, name)
         must_exist = data.must_exist and expected is not Contents.ABSENT

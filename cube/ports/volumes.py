@@ -44,6 +44,13 @@ class AnonymousVolume(msgspec.Struct, frozen=True):
     is_written: bool
 
 
+class FoundVolume(NamedTuple):
+    """What a Docker volume holds. `identity` changes if it is deleted and created again."""
+
+    contents: Contents
+    identity: str = ""
+
+
 @runtime_checkable
 class VolumeInspector(Protocol):
     """An optional extension of cube.ports.driver.Driver for drivers that can look into volumes.
@@ -57,7 +64,11 @@ class VolumeInspector(Protocol):
         """Return the anonymous volumes that are not adopted yet, for each task that has started."""
         ...
 
-    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
+    async def volume_paths(self, task_ids: Collection[TaskId]) -> dict[TaskId, set[str]]:
+        """Return the paths at which each task that has started mounts a Docker volume."""
+        ...
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, FoundVolume]:
         """Return what these Docker volumes hold, omitting those that cannot be examined."""
         ...
 

@@ -7,34 +7,42 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 
+import msgspec
+
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.commands import RaiseLevel, TaskReport
-from cube.model.commands.storage import ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.diagnostics.refusals import VOLUME_MISSING
+from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
-from cube.model.launch import Observation
+from cube.model.launch import Launch, Observation
 from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected
-from cube.model.storage.operations import Contents
+from cube.model.storage.anonymous import is_scratch
+from cube.model.storage.operations import Contents, VolumeData
 from cube.model.task import Task
 from cube.model.volume_contents import (
+    EMPTIED_LEVEL,
     Ending,
     after_seeing,
+    anonymous_volumes_of,
+    may_be_emptying,
     may_have_emptied,
     may_keep_data,
     mounted_by,
+    offered_volumes,
     unrecorded_volumes,
 )
 from cube.model.volume_sets import copies_in, sets_on
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
-from cube.ports.volumes import VolumeInspector
+from cube.ports.volumes import FoundVolume, VolumeInspector
 
 POLL_S_MIN, POLL_S_MAX = 0.5, 10.0
 POLL_GROWTH = 1.25  # the interval grows by this factor with each look after a task has started
@@ -68,6 +76,11 @@ class VolumeWatch:
         self._has_started = asyncio.Event()
         self._settled: set[tuple[TaskId, int]] = set()  # attempts with no volume left to watch
         self._last: tuple[ReportVolumes, object] | None = None  # with the tasks at that time
+        self._paths: dict[tuple[TaskId, int], set[str]] = {}  # where attempts have volumes
+        self._started: set[TaskId] = set()  # tasks that were started with all of their data
+        # Volumes that tasks have emptied, by Docker name, until the log has recorded it. A task may
+        # start before that, and write a new database that would otherwise pass for the old one.
+        self._emptied: dict[str, SeenVolume] = {}
 
     async def run(self) -> None:
         loop, pause_s = asyncio.get_running_loop(), POLL_S_MIN
@@ -79,6 +92,29 @@ class VolumeWatch:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await self.look()
             await asyncio.sleep(min(REST_FACTOR * (loop.time() - began_s), REST_S_MAX))
+
+    async def before_launch(self, launch: Launch, *, is_start: bool) -> Launch:
+        """Return the launch spec, without expecting the files that the volumes' tasks have deleted.
+
+        This needs no leader. May raise DriverFailed.
+        """
+        if self._driver is None or self._states.state.level < EMPTIED_LEVEL:
+            return launch
+        copies = dict(launch.volume_copies)
+        filled = {name: copy for name, copy in copies.items() if copy.expected > Contents.EMPTY}
+        engine_names = [copy.engine_name for copy in filled.values()]
+        found = await self._driver.volume_contents(engine_names) if filled else {}
+        state, is_complete = self._states.state, True
+        for name, copy in filled.items():
+            data = state.storage.data_of(self._node_id, name)
+            if data.engine_name == copy.engine_name and data.engine_name in found:
+                seen = self._as_seen(state, data, found[data.engine_name], ())
+                data = after_seeing(state, data, seen, self._clock.now_ms())
+                copies[name] = msgspec.structs.replace(copy, expected=data.contents)
+                is_complete = is_complete and not data.missing_since_ms
+        if is_start and is_complete:
+            self._started.add(launch.task_id)
+        return msgspec.structs.replace(launch, volume_copies=copies)
 
     async def before_reporting(self, reports: Sequence[TaskReport]) -> None:
         """Report the volumes of attempts that have ended, before anybody acts on their end.
@@ -92,7 +128,11 @@ class VolumeWatch:
             Ending(tasks[report.task_id], report.exit_code)
             for report in reports
             if report.task_id in tasks
-            and (report.exit_code is not None or report.reason == VOLUME_MISSING)
+            and (
+                report.exit_code is not None
+                or report.reason == VOLUME_MISSING
+                or report.state in (TaskState.COMPLETED, TaskState.FAILED)
+            )
         ]
         await self._look_after(endings)
 
@@ -157,16 +197,20 @@ class VolumeWatch:
                     # An update would lose this data, which matters more than the way back.
                     await self._propose(RaiseLevel(LEVEL), actor=f"node:{self._node_id}")
                 seen = await self._seen(self._driver, names, endings)
-                report = ReportVolumes(self._node_id, written, seen)
+                mounted = await self._mounted(self._driver) if only is None else ()
+                report = ReportVolumes(self._node_id, written, seen, mounted)
             except DriverFailed as failure:
                 _log.debug("volumes_not_examined code=%s", failure.code)
                 return
             last = self._last
             is_repeated = last is not None and last[0] == report and last[1] is state.tasks
-            if report.seen or (report.written and not is_repeated):
+            if report.seen or report.mounted or (report.written and not is_repeated):
                 proposed = await self._propose(report, actor=f"node:{self._node_id}")
                 is_taken = not isinstance(proposed.outcome, Rejected)
                 self._last = (report, state.tasks) if is_taken else None
+                for seen_volume in report.seen if is_taken else ():
+                    if seen_volume.is_left_by_task:
+                        self._emptied.pop(seen_volume.engine_name, None)
 
     async def _written(
         self, driver: VolumeInspector, only: Container[TaskId] | None
@@ -182,13 +226,42 @@ class VolumeWatch:
         found = await driver.anonymous_volumes({one.id for one in tasks}) if tasks else {}
         written: list[WrittenVolume] = []
         for task in tasks:
-            volumes = found.get(task.id)
+            volumes, group = found.get(task.id), state.group_of(task)
+            if volumes and group is not None:
+                volumes = [volume for volume in volumes if not is_scratch(group, volume.target)]
             new = [one for one in volumes or () if one.is_written][:ANONYMOUS_VOLUMES_MAX]
             written += [WrittenVolume(task.id, one.target, one.engine_name) for one in new]
             if volumes == [] or (task.released and not new):
                 self._settled.add((task.id, task.attempt))
         self._settled &= {(task.id, task.attempt) for task in on_node}
+        self._started &= {task.id for task in on_node if not task.released}
         return tuple(written)
+
+    async def _mounted(self, driver: VolumeInspector) -> tuple[MountedVolumes, ...]:
+        """Return the running tasks that use other anonymous volumes than the state assumes."""
+        state = self._states.state
+        if state.level < DROPS_LEVEL:
+            return ()
+        by_attempt = {
+            (task.id, task.attempt): records
+            for task in state.tasks_of_node(self._node_id)
+            if task.state is TaskState.RUNNING and may_keep_data(state, task)
+            if (records := [*anonymous_volumes_of(state, task), *offered_volumes(state, task)])
+        }
+        unknown = {task_id for task_id, _ in by_attempt.keys() - self._paths.keys()}
+        found = await driver.volume_paths(unknown) if unknown else {}
+        self._paths = {
+            attempt: paths
+            for attempt in by_attempt
+            if (paths := self._paths.get(attempt, found.get(attempt[0]))) is not None
+        }
+        changed = []
+        for (task_id, number), paths in self._paths.items():
+            records = by_attempt[task_id, number]
+            if after_mounting(state, state.tasks[task_id], records, paths):
+                targets = sorted(record.target for record in records if record.target in paths)
+                changed.append(MountedVolumes(task_id, tuple(targets)))
+        return tuple(changed)
 
     async def _seen(
         self, driver: VolumeInspector, only: Container[str] | None, endings: Sequence[Ending]
@@ -208,12 +281,30 @@ class VolumeWatch:
         unchanged = await driver.unchanged_volumes(watched) if watched else set()
         changed, now_ms = [], self._clock.now_ms()
         for data in (one for one in records if one.engine_name in found):
-            is_left = any(may_have_emptied(state, data, one) for one in endings)
             name = data.engine_name
-            seen = SeenVolume(data.name, name, found[name], is_left, name in unchanged)
+            seen = self._as_seen(state, data, found[name], endings)
+            seen = msgspec.structs.replace(seen, is_unchanged=name in unchanged)
             if after_seeing(state, data, seen, now_ms) != data:
                 changed.append(seen)
         return (*changed, *await self._left_behind(driver))
+
+    def _as_seen(
+        self, state: ClusterState, data: VolumeData, found: FoundVolume, endings: Sequence[Ending]
+    ) -> SeenVolume:
+        """Return what to report about a volume: that it was emptied, or else what it holds now."""
+        name, now_ms = data.engine_name, self._clock.now_ms()
+        is_left = found.contents < data.contents and (
+            may_be_emptying(state, data, self._started)
+            or any(may_have_emptied(state, data, ending) for ending in endings)
+        )
+        if state.level < EMPTIED_LEVEL:
+            return SeenVolume(data.name, name, found.contents, is_left)
+        latest = SeenVolume(data.name, name, found.contents, is_left, identity=found.identity)
+        for seen in (self._emptied.pop(name, latest), latest):
+            if after_seeing(state, data, seen, now_ms).contents < data.contents:
+                self._emptied[name] = seen
+                return seen
+        return latest
 
     async def _left_behind(self, driver: VolumeInspector) -> list[SeenVolume]:
         """Examine the project's files that slots have left here, once no old task can write to them."""
@@ -238,7 +329,7 @@ class VolumeWatch:
             SeenVolume(
                 copies[name], name, held, False, name in unchanged or held is Contents.ABSENT
             )
-            for name, held in found.items()
+            for name, (held, _) in found.items()
         ]
 
 

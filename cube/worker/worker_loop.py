@@ -30,7 +30,7 @@ from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies, resumed_by
+from cube.model.volume_contents import launch_copies, preceded_by, resumed_by
 from cube.model.volume_sets import may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -570,6 +570,8 @@ class WorkerLoop:
             case do.Prepare():
                 launch = self._networks.complete(instruction.launch)
                 launch = with_app_limits(launch, self._states.state.apps)
+                if self._volumes is not None and launch.volume_claims:
+                    launch = await self._volumes.before_launch(launch, is_start=False)
                 return await driver.prepare(self._values.with_login(launch))
             case do.Start():
                 return await self._start(driver, instruction)
@@ -595,7 +597,11 @@ class WorkerLoop:
         state = self._states.state
         launch = with_app_limits(instruction.launch, state.apps)
         if task := state.tasks.get(launch.task_id):
-            launch = msgspec.structs.replace(launch, resumes=resumed_by(state, task))
+            launch = msgspec.structs.replace(
+                launch, resumes=resumed_by(state, task), follows=preceded_by(state, task)
+            )
+        if self._volumes is not None:
+            launch = await self._volumes.before_launch(launch, is_start=True)
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)

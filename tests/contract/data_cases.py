@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.job import DockerOptions
-from cube.model.launch import Launch, RunState
+from cube.model.job import DockerOptions, MountSpec, MountType
+from cube.model.launch import Launch, LaunchCopy, RunState
 from cube.ports.volumes import VolumeInspector
 from tests.contract.docker_rig import IMAGE, DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
@@ -74,6 +74,45 @@ class DataContract:
             await rig.driver.remove(launch.task_id, keep_logs=False)
         assert {one["Id"] for one in rig.client.images(all=True)} == images
         rig.client.remove_image(other)
+
+    async def test_slot_volume_is_mounted_only_if_the_image_or_the_job_declares_it(
+        self, rig: DockerRig
+    ) -> None:
+        image, name = image_with_volume(rig, "true"), f"test-{new_task_id()}"
+        driver: object = rig.driver
+        assert isinstance(driver, VolumeInspector)
+        for changes, paths in (
+            ({"image": image}, {"/data"}),
+            ({"docker": DockerOptions(volumes=("/data/",))}, {"/data"}),
+            ({}, set()),
+        ):
+            launch = msgspec.structs.replace(
+                shell(rig.launch(new_task_id()), "true"),
+                mounts=(MountSpec(MountType.VOLUME, "/data", name),),
+                volume_copies={name: LaunchCopy(name, target="/data")},
+                **changes,
+            )
+            await finish(rig, launch)
+            assert await driver.volume_paths([launch.task_id]) == {launch.task_id: paths}
+            await rig.driver.remove(launch.task_id, keep_logs=False)
+        rig.client.remove_volume(name)
+        rig.client.remove_image(image)
+
+    async def test_next_task_takes_over_the_scratch_volumes_and_deletes_them(
+        self, rig: DockerRig
+    ) -> None:
+        before = rig.client.volumes()["Volumes"]
+        options = DockerOptions(volumes=("/var/log",))
+        tasks = [counting(rig, "/var/log/starts", docker=options)]
+        await finish(rig, tasks[0])
+        for expected in ("xx", "xxx"):
+            await rig.driver.remove(tasks[-1].task_id, keep_logs=True)
+            follows = tasks[-1].task_id
+            tasks.append(counting(rig, "/var/log/starts", docker=options, follows=follows))
+            assert await finish(rig, tasks[-1]) == [expected]
+        for launch in tasks:
+            await rig.driver.remove(launch.task_id, keep_logs=False)
+        assert len(rig.client.volumes()["Volumes"] or ()) == len(before or ())
 
     async def test_image_volume_counts_as_written_only_after_a_change(self, rig: DockerRig) -> None:
         image = image_with_volume(rig, "mkdir inner; echo seed >inner/seed")

@@ -19,6 +19,7 @@ from tests.unit.scheduler.test_scheduler_anonymous_volumes import (
     unfinished,
     write,
 )
+from tests.unit.scheduler.test_scheduler_dropped_volumes import report_mounts
 
 CHANGES: list[JobSpec | c.Body] = [
     shop(1, count=2),
@@ -33,6 +34,7 @@ CHANGES: list[JobSpec | c.Body] = [
     *(c.SteerDeployment("shop", version, DeploymentAction.PROMOTE) for version in (2, 3)),
 ]
 KINDS = ["change", "plan", "plan", "advance", "advance", "write", "write", "fail", "node"]
+KINDS += ["unmount"]
 
 
 def take_step(cluster: Cluster, kind: str, number: int) -> None:
@@ -50,6 +52,8 @@ def take_step(cluster: Cluster, kind: str, number: int) -> None:
         cluster.advance_task(task)
     elif kind == "fail":
         cluster.fail(task)
+    elif kind == "unmount":  # odd versions declare /a, and all declare /b
+        report_mounts(cluster, *["/a", "/b"][1 - task.version % 2 :], task=task)
     elif (path := ["/a", "/b"][number // 4 % 2]) not in mounted(cluster, task):
         write(cluster, task, path)
 
@@ -78,4 +82,4 @@ def test_volume_has_one_writer_and_is_never_forgotten(steps: list[tuple[str, int
     assert sorted(running) == [0, 1]
     for records in cluster.state.volumes.values():
         for record in records.values():
-            assert record.target in mounted(cluster, running[record.slot])
+            assert record.is_dropped or record.target in mounted(cluster, running[record.slot])

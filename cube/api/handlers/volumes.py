@@ -137,6 +137,7 @@ def _view(
             for task in tasks
             if (task.group, task.slot, task.ended) == (volume.group, volume.slot, False)
             and (state.group_of(task) is None or volume.name in mounted_by(state, task))
+            and task.version != volume.unmounted_in
         ),
         created_at=rfc3339(volume.created_at_ms),
         lost=bool(volume.lost_with),

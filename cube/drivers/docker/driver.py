@@ -71,12 +71,11 @@ from cube.model.launch import (
 from cube.model.lifecycle import Health
 from cube.model.security import privileges
 from cube.model.sessions import ExecOrder
-from cube.model.storage.operations import Contents
 from cube.ports.clock import Clock
 from cube.ports.session import Session
 from cube.ports.task_sockets import Endpoint
 from cube.ports.traffic import TrafficMeter
-from cube.ports.volumes import AnonymousVolume
+from cube.ports.volumes import AnonymousVolume, FoundVolume
 
 __all__ = ["DockerDriver", "DockerSettings"]
 
@@ -344,6 +343,7 @@ class DockerDriver:
             check = partial(volumes.check_owned_by_cluster, node_labels=self._labels, launch=launch)
             await self._engine.call(check)
         digest = await self._images.ensure(launch)
+        launch = await self._only_declared(launch)
         # do this after the pull, so that a bad image does not leave a volume behind
         if launch.volume_claims:
             await self._engine.call(partial(volumes.claim, node_labels=self._labels, launch=launch))
@@ -392,6 +392,7 @@ class DockerDriver:
     ) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
         own_image = image
+        launch = await self._only_declared(launch)
         if launch.resumes and launch.task_id not in self._attempts:
             image = await self._with_files_of(launch.resumes, image)
         launch = await self._file_mounts.provide(
@@ -443,6 +444,12 @@ class DockerDriver:
             # The thread has outlived its call, and the task may have been given up since.
             raise engine_down("the engine responded too late")
         self._guards.before_start(launch, container_id)
+
+    async def _only_declared(self, launch: Launch) -> Launch:
+        if not any(copy.target for copy in launch.volume_copies.values()):
+            return launch
+        image = await self._images.name_of(launch)
+        return await self._engine.call(partial(volumes.only_declared, launch=launch, image=image))
 
     async def _with_files_of(self, task_id: TaskId, image: str) -> str:
         """Return the image, extended by the files that an ended task left in its container."""
@@ -622,7 +629,10 @@ class DockerDriver:
         find = partial(contents.anonymous_volumes, node_labels=self._labels, task_ids=task_ids)
         return await self._engine.call(find)
 
-    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
+    async def volume_paths(self, task_ids: Collection[TaskId]) -> dict[TaskId, set[str]]:
+        return await self._engine.call(lambda c: contents.volume_paths(c, self._labels, task_ids))
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, FoundVolume]:
         # A half-finished copy would look like a task's changes.
         names = [name for name in names if name not in self._file_mounts.bundles.filling]
         return await self._engine.call(partial(contents.contents_by_name, names=names))

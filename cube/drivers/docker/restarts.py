@@ -2,6 +2,7 @@
 
 The container is renamed for each attempt. It is replaced only if it no longer fits the task, as
 when the container whose network it shared is gone. The new one then gets its anonymous volumes.
+A task's first container likewise gets the scratch volumes of the task that it follows.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from cube.drivers.docker.labels import (
     restarting_name,
 )
 from cube.drivers.docker.mounts import anonymous_mounts
-from cube.drivers.docker.storage.contents import is_written
+from cube.drivers.docker.storage.contents import is_written, scratch_volumes
 from cube.drivers.docker.storage.image_checks import blocks_engine, check_container
+from cube.drivers.docker.storage.volumes import declared_paths
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation
+from cube.model.storage.anonymous import clean_path
 
 # The parts of HostConfig that can change within a task.
 _CHANGING = ("NetworkMode", "PortBindings", "Dns")
@@ -57,7 +60,10 @@ def start(
             return containers.observe(client, node_labels, launch.task_id, launch.attempt)
         if last not in older:
             older.append(msgspec.structs.replace(last, attempt=launch.attempt - 1))
-        config = _with_volumes_of(client, inspected, config)
+        config = _with_volumes(config, _written_volumes(client, inspected))
+    elif launch.follows and (scratch := scratch_volumes(client, node_labels, launch.follows)):
+        declared = declared_paths(client, launch, config["Image"]) or set()
+        config = _with_volumes(config, {path: scratch[path] for path in scratch.keys() & declared})
     return containers.start(
         client, node_labels, launch, config, older=older, session=session, before_start=before_start
     )
@@ -126,14 +132,24 @@ def _reconnect(client: Client, inspected: Raw, endpoints: Raw) -> None:
             raise refusal(response.status_code, response.text)
 
 
-def _with_volumes_of(client: Client, inspected: Raw, config: Raw) -> Raw:
-    """Add the old container's written volumes, which its slot may not have adopted yet."""
+def _written_volumes(client: Client, inspected: Raw) -> dict[str, str]:
+    """Return the container's written volumes by path. Its slot may not have adopted them yet."""
+    mounts = anonymous_mounts(inspected).items()
+    return {target: name for target, name in mounts if is_written(client, inspected, name)}
+
+
+def _with_volumes(config: Raw, volumes: dict[str, str]) -> Raw:
+    """Add Docker volumes, given by path, except where the config mounts something else."""
     host_config = config["HostConfig"]
-    mounted = {one["Target"] for one in host_config.get("Mounts", ())}
+    mounted = [
+        *(mount["Target"] for mount in host_config.get("Mounts", ())),
+        *(bind.split(":")[1] for bind in host_config.get("Binds", ())),
+        *host_config.get("Tmpfs", ()),
+    ]
     binds = [
         f"{name}:{target}"
-        for target, name in anonymous_mounts(inspected).items()
-        if target not in mounted and ":" not in target and is_written(client, inspected, name)
+        for target, name in sorted(volumes.items())
+        if target not in map(clean_path, mounted) and ":" not in target
     ]
     return {
         **config,

@@ -118,7 +118,7 @@ class WrittenVolume(msgspec.Struct, frozen=True):
 class SeenVolume(msgspec.Struct, frozen=True):
     """What a node found in the Docker volume that it took for the volume's current copy.
 
-    `is_left_by_task` is the node's result of cube.model.volume_contents.may_have_emptied.
+    `is_left_by_task` means that a task may have emptied it (see cube.model.volume_contents).
     A copy that `is_unexamined` is reported in the same way.
     """
 
@@ -127,6 +127,14 @@ class SeenVolume(msgspec.Struct, frozen=True):
     contents: Contents
     is_left_by_task: bool = False
     is_unchanged: bool = False
+    identity: str = ""  # see VolumeData.identity
+
+
+class MountedVolumes(msgspec.Struct, frozen=True):
+    """The paths of a slot's anonymous volumes, present or dropped, at which its task has a volume."""
+
+    task_id: TaskId
+    targets: tuple[str, ...]
 
 
 class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):
@@ -135,6 +143,7 @@ class ReportVolumes(msgspec.Struct, frozen=True, tag="volume_report"):
     node_id: NodeId
     written: tuple[WrittenVolume, ...] = ()
     seen: tuple[SeenVolume, ...] = ()
+    mounted: tuple[MountedVolumes, ...] = ()
 
 
 class AdoptVolume(msgspec.Struct, frozen=True, kw_only=True, tag="volume_adopt"):

@@ -11,6 +11,8 @@ from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_referen
 from cube.model.volume_contents import mounted_by, unrecorded_volumes
 from cube.model.volume_sets import set_of, set_or_alone
 
+EMPTIED_SHOWN_MS = 86_400_000
+
 
 def describe_missing(state: ClusterState, data: VolumeData) -> str:
     return (
@@ -43,7 +45,7 @@ def remedies(state: ClusterState, data: VolumeData) -> list[str]:
         ),
         f"cube volume import {reference} PATH    uses your own copy",
         f"cube volume recover {reference} --empty    starts with an empty volume",
-        "if the tasks empty this volume themselves, mark their service as disposable",
+        "if this volume holds only a cache, mark its service as disposable",
     ]
 
 
@@ -79,6 +81,35 @@ def missing_data_warnings(state: ClusterState) -> list[str]:
     }
     strays = (one for one in state.storage.set_aside if one.is_stray and one.node_id in state.nodes)
     return [*sorted(warnings), *(_describe_stray(state, one) for one in strays)][:WARNINGS_MAX]
+
+
+def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -> list[str]:
+    """Describe the volumes that were recently emptied while in use, and where their old data is."""
+    return [
+        _describe_emptied(state, data)
+        for data in state.storage.data.values()
+        if data.emptied_at_ms and now_ms < data.emptied_at_ms + EMPTIED_SHOWN_MS
+        if data.is_suspicious == is_suspicious and data.node_id in state.nodes
+        if any(not record.is_retired for record in records_named(state, data.name))
+        or data.name in unrecorded_volumes(state, data.node_id)
+    ][:WARNINGS_MAX]
+
+
+def _describe_emptied(state: ClusterState, data: VolumeData) -> str:
+    earlier = [copy for copy in state.storage.set_aside if copy.name == data.name and not copy.lost]
+    sources = [
+        f"cube volume undo {copy.reference}@{state.name_of_node(copy.node_id)} brings back the "
+        f"data from {format_time(copy.at_ms)}"
+        for copy in earlier[-1:]
+    ]
+    if state.settings.volumes.repository and set_of(state, data.node_id, data.name):
+        reference = volume_reference(state, data.node_id, data.name)
+        sources.append(f"cube volume history {reference} lists its backups")
+    text = (
+        f"volume {data.name} on {state.name_of_node(data.node_id)} was emptied at "
+        f"{format_time(data.emptied_at_ms)}, while it was in use"
+    )
+    return f"{text}; if that was an accident, {', and '.join(sources)}" if sources else text
 
 
 def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> str:

@@ -3,7 +3,9 @@
 The engine creates such a volume with each container. It belongs to that task alone until the task
 writes to it, so a stateless service stays free to move and to overlap in a rollout. The node then
 reports it (ReportVolumes), and the slot *adopts* the Docker volume under a name of its own. From
-then on, it is like any other volume.
+then on, it is like any other volume, until nothing declares it any more (see dropped_volumes.py).
+
+An image's VOLUME for temporary files, caches or logs is *scratch* space, and is never adopted.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from cube.model.job import DriverName, GroupSpec, JobSpec
 ANONYMOUS_NAME = re.compile(r"[0-9a-f]{64}")  # the names that the engine makes up
 STEM_CHARS_MAX = 100  # leaves room in a volume's name for the slot and a suffix
 TARGET_CHARS_MAX = 1024
+SCRATCH_PATHS = ("/tmp", "/var/tmp", "/run", "/var/run", "/var/cache", "/var/log")
 
 
 def clean_path(path: str) -> str:
@@ -35,6 +38,17 @@ def keeps_volume_at(group: GroupSpec, target: str) -> bool:
     if group.disposable or group.driver is DriverName.PROCESS:
         return False
     return all(clean_path(mount.target) != target for mount in group.mounts)
+
+
+def is_within(path: str, tops: Iterable[str]) -> bool:
+    """Return True if a clean path is one of `tops`, or is below one."""
+    return any(f"{path}/".startswith(f"{clean_path(top)}/") for top in tops)
+
+
+def is_scratch(group: GroupSpec, target: str) -> bool:
+    """Return True if a volume at this path holds no data, because only the image asks for it."""
+    declared = (*group.docker.volumes, *_storage_paths(group))
+    return is_within(target, SCRATCH_PATHS) and not is_within(target, declared)
 
 
 def anonymous_target(spec: JobSpec, group: str, volume: str) -> str:

@@ -177,9 +177,13 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     - `series`: an id that distinguishes this volume's backups from those of other
       volumes with the same name. It stays the same when the volume moves.
     - `backup_failure`: why the last backup failed, or None if it succeeded.
-    - `contents`: the most that the node has seen in the Docker volume.
-    - `missing_since_ms`: when the node found less than that, or 0 if the data is there.
-    - `may_be_empty`: True if a task has been seen to empty the volume and carry on, like a spool.
+    - `contents`: the most that the node has seen in the Docker volume since a task last emptied it.
+    - `contents_at_ms`: when `contents` last changed.
+    - `identity`: tells the Docker volume from another that was given its name. Empty if unknown.
+    - `missing_since_ms`: when the node found less than `contents`, or 0 if the data is there.
+    - `may_be_empty`: True if a task has been seen to empty the volume, like a spool.
+    - `emptied_at_ms`: when a task last did so other than as a routine, or 0.
+    - `is_suspicious`: True if that was the first time, and the data was older than a spool's.
     - `is_unchanged`: True if it holds only a project's files (see cube.model.unchanged_files).
     - `is_replicated`: True while its database may have Cube's settings for a streaming standby.
     - `lineage`: an id of the database's history, which changes when a restore, import or undo
@@ -203,6 +207,10 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     is_replicated: bool = False
     lineage: str = ""
     archive_failure: VolumeFailure | None = None
+    identity: str = ""
+    contents_at_ms: int = 0
+    emptied_at_ms: int = 0
+    is_suspicious: bool = False
 
     @property
     def engine_name(self) -> str:

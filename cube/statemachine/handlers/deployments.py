@@ -28,7 +28,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.phrases import version_is_back
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, autoscaling, images, network
+from cube.statemachine.handlers import apps, autoscaling, images, network, volumes
 
 
 def add_version(
@@ -248,6 +248,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
         for item in job.versions
     )
     job = msgspec.structs.replace(job, versions=versions)
+    volumes.drop_unmounted(draft, job)
     for item in job.deployments:
         if item.version == deployment.rolls_back and item.status is DeploymentStatus.FAILED:
             message = item.message + version_is_back(deployment.from_version)

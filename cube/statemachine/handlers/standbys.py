@@ -19,10 +19,12 @@ from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     ID_PATTERN,
+    Contents,
     FailureCode,
     OperationKind,
     SetAsideCopy,
     StartVolumeOperation,
+    VolumeData,
     VolumeFailure,
 )
 from cube.model.storage.standbys import (
@@ -36,6 +38,7 @@ from cube.model.storage.standbys import (
     StandbyCopy,
 )
 from cube.model.storage.streams import Stream
+from cube.model.volume_contents import after_emptying, may_be_emptying
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import set_of, standby_limit
 from cube.statemachine.actors import announce
@@ -193,6 +196,40 @@ def set_copy_aside(draft: Draft, node_id: NodeId, name: str) -> None:
         _remove(draft, standby, keeps_copy=True)
 
 
+def keep_last_copies(draft: Draft, data: VolumeData) -> None:
+    """Store a volume's record, set its standby's copy aside, and begin a new series of backups.
+
+    The volume may come to hold a new database, which must not displace the old one's copies.
+    """
+    if data.emptied_at_ms != draft.storage.data_of(data.node_id, data.name).emptied_at_ms:
+        where = f"on {draft.base.name_of_node(data.node_id)}"
+        announce(draft, "volume_left_empty", data.name, where)
+    set_copy_aside(draft, data.node_id, data.name)
+    if data.backup is not None:
+        data = msgspec.structs.replace(data, series=f"{data.node_id}.{draft.index}", backup=None)
+    put_data(draft, data)
+
+
+def _emptied_below_top(
+    draft: Draft, standby: Standby, body: RecordStandbyRound
+) -> list[VolumeData]:
+    """Return the volumes in which a round has found no files, because their tasks left none.
+
+    The home does not report this if directories remain, as they do in a mail queue.
+    """
+    if body.failure is None or body.failure.code is not FailureCode.NO_DATA or body.deleted:
+        return []
+    volumes = [draft.storage.data_of(standby.source, name) for name in standby.names]
+    if any(data.missing_since_ms for data in volumes):
+        return []
+    return [
+        after_emptying(msgspec.structs.replace(data, contents_at_ms=0), draft.now_ms)
+        for data in volumes
+        if data.contents is Contents.FILLED and not data.may_be_empty
+        if may_be_emptying(draft.base, data)
+    ]
+
+
 def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
     for copy in filter(None, (standby.copy, _untouched(draft, standby)) if keeps_copy else ()):
         _set_aside(draft, copy, ())
@@ -203,6 +240,10 @@ def _remove(draft: Draft, standby: Standby, *, keeps_copy: bool) -> None:
 def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome:
     if rejection := _round_refusal(draft, standby, body):
         return rejection
+    if emptied := _emptied_below_top(draft, standby, body):
+        for data in emptied:
+            keep_last_copies(draft, data)
+        return Done()
     image = body.missing_image[:REFERENCE_CHARS_MAX]
     after = msgspec.structs.replace(
         standby, round=body.round, missing_image=image, image_differs=body.image_differs

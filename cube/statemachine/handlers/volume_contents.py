@@ -8,7 +8,14 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import Job
-from cube.model.commands.storage import AdoptVolume, ReportVolumes, SeenVolume, WrittenVolume
+from cube.model.commands.storage import (
+    AdoptVolume,
+    MountedVolumes,
+    ReportVolumes,
+    SeenVolume,
+    WrittenVolume,
+)
+from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
 from cube.model.ids import NodeId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
 from cube.model.lifecycle import Desired, TaskState
@@ -21,6 +28,7 @@ from cube.model.storage.anonymous import (
     ANONYMOUS_NAME,
     TARGET_CHARS_MAX,
     anonymous_name,
+    is_scratch,
     keeps_volume_at,
 )
 from cube.model.storage.copies import is_copy_name
@@ -35,7 +43,13 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import RelocateVolume, Volume, retired_id, volumes_of
 from cube.model.task import Task
 from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_contents import after_seeing, may_keep_data, unrecorded_volumes
+from cube.model.volume_contents import (
+    after_seeing,
+    anonymous_volumes_of,
+    may_keep_data,
+    offered_volumes,
+    unrecorded_volumes,
+)
 from cube.model.volume_sets import set_of, set_or_alone
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -64,7 +78,29 @@ def change(draft: Draft, body: ReportVolumes | AdoptVolume | RelocateVolume) -> 
         task = draft.task(written.task_id)
         if task is not None and task.node_id == body.node_id and may_keep_data(draft.base, task):
             _keep(draft, task, written)
-    return Done(changed=draft.storage is not draft.base.storage)
+    changes = [_note_mounts(draft, body.node_id, mounted) for mounted in body.mounted]
+    return Done(changed=any(changes) or draft.storage is not draft.base.storage)
+
+
+def _note_mounts(draft: Draft, node_id: NodeId, mounted: MountedVolumes) -> bool:
+    """Record which of its slot's anonymous volumes a task uses. Return True if that is news."""
+    state, task = draft.base, draft.task(mounted.task_id)
+    if task is None or task.node_id != node_id or not may_keep_data(state, task):
+        return False
+    job = state.jobs[task.job_id]
+    records = [
+        record
+        for record in (*anonymous_volumes_of(state, task), *offered_volumes(state, task))
+        if draft.volume(record.job_id, record.group, record.slot, record.name) == record
+    ]
+    changes = after_mounting(state, task, records, mounted.targets)
+    for before, after in changes:
+        draft.drop_volume(before)
+        draft.put_volume(after)
+    if any(before.is_dropped for before, _ in changes):
+        draft.put_job(job, "volume_kept")
+    volumes.drop_unmounted(draft, job)
+    return bool(changes)
 
 
 def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
@@ -74,14 +110,12 @@ def _note_contents(draft: Draft, node_id: NodeId, seen: SeenVolume) -> None:
     if not is_known or before.engine_name != seen.engine_name or after == before:
         return
     is_back = before.missing_since_ms and not after.missing_since_ms
-    if is_back or after.may_be_empty != before.may_be_empty:
-        # The volume may hold a new database, which must not take the place of the old one's copies.
-        standbys.set_copy_aside(draft, node_id, seen.name)
-        if after.backup is not None:
-            series = f"{node_id}.{draft.index}"
-            after = msgspec.structs.replace(after, series=series, backup=None)
+    is_emptied = after.emptied_at_ms != before.emptied_at_ms
+    if is_back or after.may_be_empty != before.may_be_empty or is_emptied:
+        standbys.keep_last_copies(draft, after)
         revive_slots(draft, set_or_alone(state, node_id, seen.name), StopReason.VOLUME_RESTORED)
-    put_data(draft, after)
+    else:
+        put_data(draft, after)
     if before.missing_since_ms != after.missing_since_ms:
         kind = "volume_missing" if after.missing_since_ms else "volume_found"
         announce(draft, kind, seen.name, f"on {draft.base.name_of_node(node_id)}")
@@ -129,6 +163,8 @@ def _keep(draft: Draft, task: Task, written: WrittenVolume) -> None:
     assert group is not None, "checked by may_keep_data"
     is_known = draft.storage.is_adopted(written.engine_name, task.node_id)
     if is_known or not _is_valid(written) or not keeps_volume_at(group, written.target):
+        return
+    if draft.level >= DROPS_LEVEL and is_scratch(group, written.target):
         return
     records = [one for one in draft.volumes_under(job.id) if one.group == task.group]
     slot = task.slot

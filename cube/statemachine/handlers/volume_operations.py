@@ -532,7 +532,9 @@ def _replace_copy(
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
         put_placeholder(draft, request.source, name, request.id)
-    new = msgspec.structs.replace(old, node_id=request.target, copy_id=copy_id, must_exist=True)
+    new = msgspec.structs.replace(
+        old, node_id=request.target, copy_id=copy_id, must_exist=True, identity=""
+    )
     if request.kind is not OperationKind.MOVE:
         new = msgspec.structs.replace(
             new,
@@ -540,6 +542,7 @@ def _replace_copy(
             missing_since_ms=0,
             is_unchanged=False,
             may_be_empty=old.may_be_empty and request.kind is OperationKind.FAILOVER,
+            emptied_at_ms=0,
         )
     if request.kind in (OperationKind.IMPORT, OperationKind.UNDO):
         new = msgspec.structs.replace(new, backup=None)  # it is of other data, so a new one is due
@@ -570,7 +573,9 @@ def _known_contents(
     copy = standby.copy if standby and request.kind is OperationKind.FAILOVER else None
     # Only the total size of a standby's copy is known.
     has_files = copy is not None and len(copy.names) == 1 and copy.size_bytes > 0
-    return old.contents if has_files else Contents.ABSENT
+    if not has_files:
+        return Contents.ABSENT
+    return min(old.contents, Contents.EMPTY) if old.may_be_empty else old.contents
 
 
 def fail_operations_of(draft: Draft, node: Node) -> None:

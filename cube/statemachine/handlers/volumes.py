@@ -13,13 +13,14 @@ import msgspec
 
 from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
+from cube.model.dropped_volumes import DROPS_LEVEL, is_due_back, is_due_to_drop
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.anonymous import anonymous_target, keeps_volume_at
+from cube.model.storage.anonymous import anonymous_target, is_scratch, keeps_volume_at
 from cube.model.storage.operations import OperationKind, SetAsideCopy, data_key
 from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
@@ -32,6 +33,7 @@ from cube.model.storage.volumes import (
 )
 from cube.model.unchanged_files import is_loose
 from cube.model.volume_sets import VolumeSet, set_or_alone, tasks_of_set
+from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import failover_records, standbys, volume_copies
 from cube.statemachine.handlers.tasks import set_desired
@@ -186,18 +188,41 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
     for record in (*own, *sorted(retired, key=lambda one: -one.created_at_ms)):
         target = record.target or anonymous_target(job.spec, record.group, record.name)
         place = record.group, record.slot, target
-        inherited = msgspec.structs.replace(record, job_id=job.id, target=target)
-        if place not in taken and _mounts_anonymous(job.spec, inherited):
+        inherited = msgspec.structs.replace(
+            record, job_id=job.id, target=target, unmounted_in=0, is_dropped=False
+        )
+        if place in taken or not _mounts_anonymous(job.spec, inherited):
+            continue
+        if draft.level >= DROPS_LEVEL and is_scratch(job.spec.groups[record.group], target):
+            continue
+        if not record.is_dropped or is_due_back(draft.base, job, record):
             taken.add(place)
             draft.drop_volume(record)
             draft.put_volume(inherited)
+
+
+def drop_unmounted(draft: Draft, job: Job) -> None:
+    """Retire the anonymous volumes that the job has no use for. See cube.model.dropped_volumes."""
+    due = [record for record in draft.volumes_under(job.id) if is_due_to_drop(job, record)]
+    retire(draft, [msgspec.structs.replace(record, is_dropped=True) for record in due])
+    for record in due:
+        where = f"on {draft.base.name_of_node(record.node_id)}"
+        announce(draft, "volume_dropped", record.name, where)
 
 
 def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) -> None:
     if draft.volume(job.id, group, slot, volume.name) is None:
         target = volume.target if group == volume.group else ""
         draft.put_volume(
-            msgspec.structs.replace(volume, job_id=job.id, group=group, slot=slot, target=target)
+            msgspec.structs.replace(
+                volume,
+                job_id=job.id,
+                group=group,
+                slot=slot,
+                target=target,
+                unmounted_in=0,
+                is_dropped=False,
+            )
         )
 
 

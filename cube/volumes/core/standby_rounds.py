@@ -63,7 +63,8 @@ def must_have_files(state: ClusterState, standby: Standby) -> bool:
     """Return True if an empty copy would mean that the source has lost its data."""
     volumes = (state.storage.data_of(standby.source, name) for name in standby.names)
     had_files = standby.copy is not None and standby.copy.size_bytes > 0
-    return had_files and any(data.contents is not Contents.EMPTY for data in volumes)
+    kept = [data for data in volumes if data.contents is not Contents.EMPTY]
+    return had_files and bool(kept) and not any(data.may_be_empty for data in kept)
 
 
 def awaits_image_check(state: ClusterState, task: Task) -> bool:

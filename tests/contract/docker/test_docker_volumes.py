@@ -135,6 +135,7 @@ async def test_contents_are_found_with_or_without_access_to_the_engines_director
         mounts=(MountSpec(MountType.VOLUME, "/data", source=name),),
     )
     started = await run(rig, launch)
+    identity = (await inspector.volume_contents([name]))[name].identity
     for script, expected in (
         ("true", Contents.EMPTY),
         ("touch db.pid; mkfifo pipe", Contents.EMPTY),
@@ -143,9 +144,13 @@ async def test_contents_are_found_with_or_without_access_to_the_engines_director
     ):
         command = rig.client.exec_create(started.handle, ["sh", "-c", f"cd /data; {script}"])
         exec_output(rig.client, command["Id"])
-        assert await inspector.volume_contents([name]) == {name: expected}, script
+        assert await inspector.volume_contents([name]) == {name: (expected, identity)}, script
     await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
-    assert await inspector.volume_contents([name]) == {name: Contents.HIDDEN}
+    assert await inspector.volume_contents([name]) == {name: (Contents.HIDDEN, identity)}
     await rig.driver.remove(launch.task_id, keep_logs=False)
     rig.client.remove_volume(name)
-    assert await inspector.volume_contents([name]) == {name: Contents.ABSENT}
+    assert await inspector.volume_contents([name]) == {name: (Contents.ABSENT, "")}
+    if is_root:  # the engine's own record of the time is only accurate to a second
+        rig.client.create_volume(name)
+        assert (await inspector.volume_contents([name]))[name].identity != identity
+        rig.client.remove_volume(name)

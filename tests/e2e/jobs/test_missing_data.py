@@ -69,6 +69,11 @@ def empty_volume(hosts: Hosts, node: str, name: str) -> None:
             (shutil.rmtree if path.is_dir() else Path.unlink)(path)
 
 
+def stop(hosts: Hosts, job: str) -> None:
+    hosts.cube("stop", job)
+    hosts.wait_for("the tasks have stopped", lambda: not hosts.tasks(job))
+
+
 def remedy(hosts: Hosts, job: str, verb: str) -> list[str]:
     """Wait until the job's data is missing, and return the command that `cube why` suggests."""
     hosts.wait_for("the data is missing", lambda: volume(hosts, job).get("missing"))
@@ -79,7 +84,7 @@ def remedy(hosts: Hosts, job: str, verb: str) -> list[str]:
     return found[1].split()
 
 
-def test_emptied_home_does_not_restart_and_fails_over_to_its_standby(hosts: Hosts) -> None:
+def test_emptied_home_restarts_and_its_last_standby_can_be_brought_back(hosts: Hosts) -> None:
     script = f"touch /data/.hidden; {DATABASE}"
     deploy(hosts, "emptied", script, {"standby": "10s", "backup": "off"}, restart="always")
     shell(hosts, "emptied", "echo precious >>/data/rows; head -c 500000 /dev/urandom >/data/table")
@@ -89,15 +94,20 @@ def test_emptied_home_does_not_restart_and_fails_over_to_its_standby(hosts: Host
     )
     home = volume(hosts, "emptied")["node_name"]
     empty_volume(hosts, home, "emptied_data")
-    hosts.wait_for(
-        "the restart is refused",
-        lambda: [task for task in hosts.tasks("emptied") if task["reason"] == "volume_missing"],
+    undo = hosts.wait_for(
+        "the emptied volume is reported",
+        lambda: re.findall(r"cube (volume undo \S+)", hosts.cube("status").stdout),
     )
+    hosts.wait_for(
+        "the task has started again",
+        lambda: any(task["attempt"] > 1 for task in hosts.tasks("emptied")),
+    )
+    assert shell(hosts, "emptied", "cat /data/rows") == "new\n"
 
-    hosts.cube(*remedy(hosts, "emptied", "failover"), "--yes")
+    hosts.cube(*undo[0].split(), "--yes")
     assert shell(hosts, "emptied", "cat /data/rows") == "new\nprecious\n"
     assert volume(hosts, "emptied")["node_name"] != home
-    assert "missing" not in hosts.cube("status").stdout
+    assert "was emptied" not in hosts.cube("status").stdout
     hosts.cube("rm", "emptied", "--purge", "--yes")
 
 
@@ -113,8 +123,7 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
             hosts.cube("secret", "set", f"backup/{name}", str(tmp_path / name))
         hosts.cube("cluster", "settings", f"volume_repository={s3.address()}")
         hosts.cube("volume", "backup", "pruned_data")
-        hosts.cube("stop", "pruned")
-        hosts.wait_for("the task has stopped", lambda: not hosts.tasks("pruned"))
+        stop(hosts, "pruned")
         home = volume(hosts, "pruned")["node_name"]
         with contextlib.closing(connect(hosts.engines[home])) as client:
             for container in client.containers(all=True, filters={"volume": "pruned_data"}):
@@ -126,8 +135,9 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
         hosts.cube(*remedy(hosts, "pruned", "restore"), "--yes")
         assert shell(hosts, "pruned", "cat /data/rows") == "new\nprecious\n"
 
-        # This task has no restart policy, so it ends for good.
+        stop(hosts, "pruned")
         empty_volume(hosts, home, volume(hosts, "pruned")["engine_name"])
+        hosts.cube("start", "pruned", code=1)
         hosts.cube(*remedy(hosts, "pruned", "recover"), "--yes")
         assert shell(hosts, "pruned", "cat /data/rows") == "new\n"
         hosts.cube("volume", "backup", "pruned_data")
@@ -139,32 +149,36 @@ def test_pruned_volume_stops_the_start_and_a_new_database_is_not_restored_by_def
         hosts.cube("cluster", "settings", "volume_repository=off")
 
 
-def test_restart_is_refused_unless_the_task_empties_its_volume_as_it_stops(hosts: Hosts) -> None:
-    deploy(hosts, "tidy", "trap 'rm /data/*; exit 0' TERM; sleep 3000 & wait", {})
-    shell(hosts, "tidy", "touch /data/scratch")
-    hosts.cube("restart", "tidy")
-    assert shell(hosts, "tidy", "ls /data") == ""
-    assert "tidy_data" not in hosts.cube("status").stdout
+def test_spool_restarts_when_it_is_empty_but_not_after_it_was_replaced(hosts: Hosts) -> None:
+    deploy(hosts, "spool", "sleep 3000", {})
+    for script in ("touch /data/mail", "rm /data/mail", "touch /data/mail"):
+        shell(hosts, "spool", script)
+        hosts.cube("restart", "spool")  # which records what the volume holds
+    assert "volume spool_data on" in hosts.cube("status").stdout
 
-    deploy(hosts, "wiped", "sleep 3000", {})
-    shell(hosts, "wiped", "touch /data/rows")
-    hosts.cube("restart", "wiped")  # which records that the volume has files
-    empty_volume(hosts, volume(hosts, "wiped")["node_name"], "wiped_data")
-    assert "the data of volume wiped_data" in hosts.cube("restart", "wiped", code=1).stderr
-    hosts.cube(*remedy(hosts, "wiped", "recover"), "--yes")
-    hosts.serving("wiped", 1)
+    stop(hosts, "spool")
+    with contextlib.closing(connect(hosts.engines[volume(hosts, "spool")["node_name"]])) as client:
+        labels = client.inspect_volume("spool_data")["Labels"]
+        for container in client.containers(all=True, filters={"volume": "spool_data"}):
+            client.remove_container(container["Id"])
+        client.remove_volume("spool_data")
+        client.create_volume("spool_data", labels=labels)
+    assert "the data of volume spool_data" in hosts.cube("start", "spool", code=1).stderr
+    hosts.cube(*remedy(hosts, "spool", "recover"), "--yes")
+    hosts.serving("spool", 1)
 
 
-def test_group_on_every_node_notices_a_volume_emptied_while_its_agent_was_down(
+def test_group_on_every_node_notices_a_volume_emptied_while_it_was_stopped(
     hosts: Hosts,
 ) -> None:
     deploy(hosts, "each", DATABASE, {}, restart="always", deploy={"mode": "global"})
     hosts.serving("each", 2)
-    hosts.cube("restart", "each")
+    stop(hosts, "each")
     first, second = hosts.nodes
     second.terminate()
     empty_volume(hosts, "n2", "each_data")
     hosts.wait_ready(hosts.start(second, first))
+    hosts.cube("start", "each", code=1)
     hosts.cube(*remedy(hosts, "each", "recover"), "--yes")
     hosts.serving("each", 2)
     assert "each_data" not in hosts.cube("status").stdout

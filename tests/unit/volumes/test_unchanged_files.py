@@ -24,7 +24,7 @@ from cube.model.storage.operations import MOVED_COPY_KEEP_MS, Contents
 from cube.model.storage.stored_values import StoredKind
 from cube.model.task import Task
 from cube.ports.cluster import Proposed
-from cube.ports.volumes import AnonymousVolume
+from cube.ports.volumes import AnonymousVolume, FoundVolume
 from cube.volumes.core.leftovers import leftovers
 from cube.worker.volume_watch import VolumeWatch
 from tests.fakes.scheduler_cluster import Cluster
@@ -86,8 +86,11 @@ class Shop(Cluster):
     async def anonymous_volumes(self, _: Collection[TaskId]) -> dict[TaskId, list[AnonymousVolume]]:
         return {}
 
-    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
-        return dict.fromkeys(names, Contents.FILLED)
+    async def volume_paths(self, task_ids: Collection[TaskId]) -> dict[TaskId, set[str]]:
+        return {}
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, FoundVolume]:
+        return dict.fromkeys(names, FoundVolume(Contents.FILLED))
 
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
         return set() if self.is_edited else set(names)

@@ -14,8 +14,9 @@ from cube.model.ids import TaskId
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.storage.operations import Contents
+from cube.model.volume_contents import mounted_by
 from cube.ports.cluster import Proposed
-from cube.ports.volumes import AnonymousVolume
+from cube.ports.volumes import AnonymousVolume, FoundVolume
 from cube.worker.volume_watch import POLL_S_MAX, VolumeWatch
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.virtual_time import VirtualClock, run_virtual
@@ -31,6 +32,8 @@ class Node:
         self.cluster = deployed(Cluster("a"), shop(**changes))
         self.task = task_of(self.cluster)
         self.is_written = False
+        self.target = "/data"
+        self.paths = {"/data"}
         self.looks = self.proposals = 0
         self.trouble: Exception | Rejected | None = None
         drivers: Any = {"docker": self}
@@ -44,11 +47,14 @@ class Node:
         self.looks += 1
         if isinstance(self.trouble, DriverFailed):
             raise self.trouble
-        volume = AnonymousVolume("/data", KEPT["/data"], self.is_written)
+        volume = AnonymousVolume(self.target, KEPT["/data"], self.is_written)
         return {self.task.id: [] if mounted(self.cluster, self.task) else [volume]}
 
-    async def volume_contents(self, names: Collection[str]) -> dict[str, Contents]:
-        return dict.fromkeys(names, Contents.FILLED)
+    async def volume_paths(self, task_ids: Collection[TaskId]) -> dict[TaskId, set[str]]:
+        return dict.fromkeys(task_ids, self.paths)
+
+    async def volume_contents(self, names: Collection[str]) -> dict[str, FoundVolume]:
+        return dict.fromkeys(names, FoundVolume(Contents.FILLED))
 
     async def unchanged_volumes(self, names: Collection[str]) -> set[str]:
         return set()
@@ -77,6 +83,30 @@ def test_first_write_is_reported_soon_and_the_task_is_then_left_alone() -> None:
         before = node.looks, node.proposals
         await node.watch_for(60)
         assert (node.looks, node.proposals) == before
+
+    run_virtual(main())
+
+
+def test_scratch_space_is_examined_once_and_never_reported() -> None:
+    node = Node()
+    node.target, node.is_written = "/tmp", True
+    run_virtual(node.watch_for(60))
+    assert (node.looks, node.proposals) == (1, 0)
+
+
+def test_volume_that_the_new_task_does_not_mount_is_reported_once() -> None:
+    async def main() -> None:
+        node = Node()
+        node.is_written = True
+        await node.watch_for(10)
+        before = node.proposals
+        node.paths = set()
+        deployed(node.cluster, shop(2))
+        await node.watch_for(60)
+        assert (mounted_by(node.cluster.state, task_of(node.cluster)), node.proposals) == (
+            (),
+            before + 1,
+        )
 
     run_virtual(main())
 

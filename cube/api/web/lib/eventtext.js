@@ -51,7 +51,7 @@ const VOLUME = {
   volume_failover_acknowledged: "had its failover acknowledged",
   volume_import_copying: "is being imported", volume_import_done: "was imported", volume_import_failed: "could not be imported",
   volume_undo_copying: "is being reverted to its earlier data", volume_undo_done: "was reverted to its earlier data", volume_undo_failed: "could not be reverted to its earlier data",
-  volume_missing: "has lost its data", volume_found: "is usable again", volume_set_aside: "was set aside", volume_adopted: "was taken over",
+  volume_missing: "has lost its data", volume_found: "is usable again", volume_left_empty: "was emptied", volume_dropped: "is no longer mounted", volume_set_aside: "was set aside", volume_adopted: "was taken over",
   volume_standby_assigned: "is getting a standby", volume_standby_ready: "has an up-to-date standby", volume_standby_failed: "could not be copied to its standby", volume_standby_ended: "no longer has a standby",
   volume_standby_synced: "has a standby that is in sync", volume_standby_unsynced: "is unprotected, because its standby is out of sync",
 };

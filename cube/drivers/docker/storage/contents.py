@@ -19,13 +19,13 @@ import docker.errors
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.hangs import ContainerHung
-from cube.drivers.docker.labels import LABEL_TASK, NodeLabels, Raw, time_ns
+from cube.drivers.docker.labels import LABEL_TASK, Found, NodeLabels, Raw, time_ns
 from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model.ids import TaskId
-from cube.model.storage.anonymous import clean_path
+from cube.model.storage.anonymous import SCRATCH_PATHS, clean_path, is_within
 from cube.model.storage.operations import Contents
-from cube.ports.volumes import AnonymousVolume
+from cube.ports.volumes import AnonymousVolume, FoundVolume
 
 ENTRIES_MAX = 500_000  # a volume with more counts as written
 INSPECTED_MAX = 3  # for more volumes, one listing is cheaper
@@ -33,15 +33,31 @@ INSPECTED_MAX = 3  # for more volumes, one listing is cheaper
 _NO_DATA = re.compile(r"lost\+found|core(\.\d+)?|.*\.(pid|lock)", re.DOTALL)
 
 
-def contents_by_name(client: Client, names: Collection[str]) -> dict[str, Contents]:
+def contents_by_name(client: Client, names: Collection[str]) -> dict[str, FoundVolume]:
     """Return what each of the volumes holds, omitting those that cannot be examined."""
     volumes = client.volumes().get("Volumes") if len(names) > INSPECTED_MAX else None
     listed = {one["Name"]: one for one in volumes or ()}
-    found = {
-        name: _contents(client, listed[name]) if name in listed else contents_of(client, name)
-        for name in names
-    }
-    return {name: contents for name, contents in found.items() if contents is not None}
+    found = {}
+    for name in names:
+        try:
+            volume = listed.get(name) or client.inspect_volume(name)
+            if (contents := _contents(client, volume)) is not None:
+                found[name] = FoundVolume(contents, _identity(volume))
+        except docker.errors.NotFound:
+            found[name] = FoundVolume(Contents.ABSENT)
+    return found
+
+
+def _identity(volume: Raw) -> str:
+    """Return a value that changes if the volume or its directory is replaced, but not with its files.
+
+    Inode numbers are reused at once, and some engines derive CreatedAt from the last write.
+    """
+    try:
+        parent = os.stat(os.path.dirname(volume["Mountpoint"]))
+        return f"{parent.st_mtime_ns}-{os.stat(volume['Mountpoint']).st_ino}"
+    except OSError:
+        return str(volume.get("CreatedAt", ""))
 
 
 def contents_of(client: Client, name: str) -> Contents | None:
@@ -105,13 +121,8 @@ def anonymous_volumes(
     client: Client, node_labels: NodeLabels, task_ids: Collection[TaskId]
 ) -> dict[TaskId, list[AnonymousVolume]]:
     """Implement cube.ports.volumes.VolumeInspector.anonymous_volumes."""
-    newest = {
-        found.task_id: found
-        for found in containers.listing(client, node_labels)
-        if found.task_id in task_ids and not found.is_unstarted
-    }
     volumes: dict[TaskId, list[AnonymousVolume]] = {}
-    for task_id, found in newest.items():
+    for task_id, found in _newest_started(client, node_labels, task_ids).items():
         if not found.has_volumes:
             volumes[task_id] = []
         elif inspected := _inspect_started(client, found.id):
@@ -124,6 +135,42 @@ def anonymous_volumes(
             if not any(one.is_written for one in own) or _inspect_started(client, found.id):
                 volumes[task_id] = own
     return volumes
+
+
+def volume_paths(
+    client: Client, node_labels: NodeLabels, task_ids: Collection[TaskId]
+) -> dict[TaskId, set[str]]:
+    """Implement cube.ports.volumes.VolumeInspector.volume_paths."""
+    return {
+        task_id: {clean_path(mount["Destination"]) for mount in mounts if mount.get("Name")}
+        for task_id, found in _newest_started(client, node_labels, task_ids).items()
+        if (inspected := _inspect_started(client, found.id))
+        for mounts in [inspected.get("Mounts") or ()]
+    }
+
+
+def scratch_volumes(client: Client, node_labels: NodeLabels, task_id: TaskId) -> dict[str, str]:
+    """Map the path of each scratch volume that an ended task has written to its name."""
+    found = _newest_started(client, node_labels, [task_id]).get(task_id)
+    if found is None or found.is_running or not found.has_volumes:
+        return {}
+    inspected = _inspect_started(client, found.id) or {}
+    return {
+        target: name
+        for target, name in anonymous_mounts(inspected).items()
+        if is_within(target, SCRATCH_PATHS) and not node_labels.is_adopted(name)
+        if is_written(client, inspected, name)
+    }
+
+
+def _newest_started(
+    client: Client, node_labels: NodeLabels, task_ids: Collection[TaskId]
+) -> dict[TaskId, Found]:
+    return {
+        found.task_id: found
+        for found in containers.listing(client, node_labels)
+        if found.task_id in task_ids and not found.is_unstarted
+    }
 
 
 def _inspect_started(client: Client, container_id: str) -> Raw | None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import docker.errors
+import msgspec
 
-from cube.drivers.docker import containers
+from cube.drivers.docker import containers, image_store
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import (
     KEPT_PREFIX,
@@ -21,6 +22,7 @@ from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
+from cube.model.storage.anonymous import clean_path
 from cube.model.storage.operations import Contents
 
 VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
@@ -36,6 +38,31 @@ def engine_names(launch: Launch) -> list[str]:
     """Return the names that the task's volumes have in the engine."""
     mounts = (mount for mount in launch.mounts if mount.type is MountType.VOLUME)
     return sorted({launch.copy_of(mount.source).engine_name for mount in mounts})
+
+
+def declared_paths(client: Client, launch: Launch, image: str) -> set[str] | None:
+    """Return the paths of the task's anonymous volumes, or None if the image is not on the engine."""
+    if (inspected := image_store.inspect(client, image)) is None:
+        return None
+    of_image = (inspected.get("Config") or {}).get("Volumes") or ()
+    return {clean_path(path) for path in (*of_image, *launch.docker.volumes)}
+
+
+def only_declared(client: Client, launch: Launch, image: str) -> Launch:
+    """Leave out the slot's anonymous volumes that neither the image nor the job declares."""
+    if (declared := declared_paths(client, launch, image)) is None:
+        return launch
+    copies = launch.volume_copies
+    dropped = {name for name, copy in copies.items() if copy.target and copy.target not in declared}
+    return msgspec.structs.replace(
+        launch,
+        mounts=tuple(
+            mount
+            for mount in launch.mounts
+            if mount.type is not MountType.VOLUME or mount.source not in dropped
+        ),
+        volume_copies={name: copy for name, copy in copies.items() if name not in dropped},
+    )
 
 
 def check_copies(client: Client, launch: Launch) -> None:
