@@ -213,12 +213,12 @@ class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [images] section, for images stored in the cluster.
 
     `port` is the loopback port from which this host's engine pulls images (0 disables it). The node
-    accepts no more images once disk usage exceeds `disk_percent`. `keep_versions` is the number of
-    versions kept per repository, in addition to the versions that jobs use.
+    leaves the images to other nodes once disk usage exceeds `disk_percent`. `keep_versions` is the
+    number of versions kept per repository, in addition to the versions that jobs use.
     """
 
     port: int = 7705
-    disk_percent: int = 80
+    disk_percent: int = 90  # well above the level that GcSection.image_disk_percent maintains
     keep_versions: int = 10
 
 

@@ -26,6 +26,7 @@ from cube.ports.blob_parts import (
     DiskFailed,
     Holding,
     HoldRequest,
+    NoRoom,
     Sending,
     SourceRequest,
 )
@@ -42,6 +43,8 @@ SIZE_WAIT_S = 5.0  # maximum wait for the sending node to report the blob's size
 SPREADS_MAX = 1_000
 # How long a plan for distributing a blob to many nodes is kept after its last request.
 SPREAD_MS = 600_000
+# How long a disk counts as full after an upload did not fit. The clean-up runs twice in that time.
+FAILED_UPLOAD_MS = 150_000
 
 
 class _Upload:
@@ -54,8 +57,8 @@ class _Upload:
 class BlobKeeper:
     """This node's access point for uploading, reading and replicating blobs.
 
-    `full` is the reason why this node rejects new images, or empty if it accepts them. BlobUpkeep
-    sets it.
+    `full` is the reason why this node keeps no share of the blobs, or empty if it does. BlobUpkeep
+    sets it. A full node still accepts every upload that fits, because a deploy depends on it.
     """
 
     def __init__(
@@ -80,6 +83,12 @@ class BlobKeeper:
         self._uploads: dict[str, _Upload] = {}
         # maps each digest to its distribution plan and the time the plan was last requested
         self._spreads: dict[str, tuple[Spread, int]] = {}
+        self._lack = "", 0  # the error of the last upload that did not fit, and its time
+
+    def recent_lack_of_room(self) -> str:
+        """Return the error of an upload that recently did not fit, or "" if there is none."""
+        message, at_ms = self._lack
+        return message if self._clock.monotonic_ms() - at_ms < FAILED_UPLOAD_MS else ""
 
     def idle_ms(self) -> dict[str, int]:
         """Return the idle time of each local blob.
@@ -152,15 +161,15 @@ class BlobKeeper:
         self._mark_used(digest)
 
     async def begin(self) -> str:
-        if self.full:
-            others = set(self._members.places()) - {self._members.me}
-            instead = "; push to another node" if others else ""
-            raise Unavailable(f"this node cannot accept more images: {self.full}{instead}")
         if len(self._uploads) >= UPLOADS_MAX:
             raise Unavailable(
                 f"this node already has {UPLOADS_MAX} unfinished uploads; try again later"
             )
-        arriving = await self.store.begin()
+        try:
+            arriving = await self.store.begin()
+        except NoRoom as error:
+            self._lack = str(error), self._clock.monotonic_ms()
+            raise
         upload = self._new_id()
         self._uploads[upload] = _Upload(arriving, self._clock.monotonic_ms())
         return upload
@@ -173,7 +182,9 @@ class BlobKeeper:
         found = self._claim_upload(upload)
         try:
             await write_all(found.arriving, pieces)
-        except DiskFailed:
+        except DiskFailed as error:
+            if isinstance(error, NoRoom):
+                self._lack = str(error), self._clock.monotonic_ms()
             self._uploads.pop(upload, None)
             await found.arriving.discard()
             raise

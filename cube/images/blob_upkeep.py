@@ -103,7 +103,9 @@ class BlobUpkeep:
         """Measure the free disk space and update `BlobKeeper.full`."""
         wanted, others = self._members.wanted(), set(self._members.places()) - {self._members.me}
         coming_bytes = lacking_bytes(wanted, self._keeper.store.sizes, len(others))
-        full = self._gauge.step(self._disk_space(), coming_bytes)
+        # A failed upload is discarded, so the gauge may never see that the space was too small.
+        lack = self._keeper.recent_lack_of_room()
+        full = self._gauge.step(self._disk_space(), coming_bytes) or lack
         if full != self._keeper.full:
             _log.warning("images_room is_full=%s %s", bool(full), full)
             self._keeper.full = full

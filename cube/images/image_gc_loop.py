@@ -195,7 +195,11 @@ class ImageGc:
 
     def _is_low_on_space(self, driver: str) -> bool:
         _, space, wanted_bytes = self.space(driver)
-        return space is not None and space.free_bytes < wanted_bytes
+        if space is None or not wanted_bytes:
+            return False
+        # The blob store has limits of its own, and usually shares the engine's disk.
+        node = self._state().nodes.get(self._node_id)
+        return space.free_bytes < wanted_bytes or bool(node and node.facts.images_full)
 
     # Image removal
 

@@ -18,6 +18,10 @@ class DiskFailed(Unavailable):
     """This node's disk is full or failing."""
 
 
+class NoRoom(DiskFailed):
+    """A blob would leave too little free space on the disk."""
+
+
 class BlobReader(Protocol):
     """An open blob file, which stays readable even if it is renamed or deleted."""
 

@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 from cube.host import entropy
 from cube.host.file_disk import sync_directory, sync_path
 from cube.model.units import format_size
-from cube.ports.blob_parts import DiskFailed
+from cube.ports.blob_parts import DiskFailed, NoRoom
 from cube.ports.blobs import PIECE_BYTES
 
 THREADS = 4  # more threads would not make the disk faster
@@ -262,10 +262,10 @@ class FileBlobs:
         return FileArriving(self, path, fd)
 
     def check_free_space(self, wanted_bytes: int) -> None:
-        """Raise DiskFailed if there is not enough free space. This does no disk I/O."""
+        """Raise NoRoom if there is not enough free space. This does no disk I/O."""
         free_bytes = self._free_bytes(str(self._directory))
         if free_bytes is not None and free_bytes - wanted_bytes < self.free_min_bytes:
-            raise DiskFailed(
+            raise NoRoom(
                 f"no room for images: less than {format_size(self.free_min_bytes)} would be left on "
                 f"the disk of {self._directory} ([gc] disk_free_min)"
             )

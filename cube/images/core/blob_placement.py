@@ -42,7 +42,7 @@ NAMED_MAX = 3  # maximum number of nodes named in a warning
 
 
 class DiskSpaceGauge:
-    """A gauge that decides whether a disk can accept more images.
+    """A gauge that decides whether a disk has room for its share of the cluster's blobs.
 
     The disk becomes full when its usage exceeds `percent`. It stays full until usage drops
     CLEAR_PERCENT percentage points below that threshold.
@@ -53,7 +53,7 @@ class DiskSpaceGauge:
         self._is_full = False
 
     def step(self, space: DiskSpace | None, coming_bytes: int = 0) -> str:
-        """Return the reason why the disk cannot accept images, or "" if it can.
+        """Return the reason why the disk has no room, or "" if it has.
 
         `coming_bytes` is the size of the blobs that this node should store but does not have yet. A
         full disk stays full until there is room for those blobs too. Otherwise it would soon fill
@@ -61,11 +61,10 @@ class DiskSpaceGauge:
         """
         reason = ""
         if space is not None and self._percent < NEVER_PERCENT and space.total_bytes:
-            least = self._percent - CLEAR_PERCENT if self._is_full else self._percent
-            available_bytes = (
-                space.total_bytes * least // 100 - space.total_bytes + space.free_bytes
-            )
-            if available_bytes < 0:
+            used_bytes = space.total_bytes - space.free_bytes
+            available_bytes = space.total_bytes * self._percent // 100 - used_bytes
+            margin_bytes = space.total_bytes * CLEAR_PERCENT // 100 if self._is_full else 0
+            if available_bytes < margin_bytes:
                 reason = f"its disk is more than {self._percent}% full ([images] disk_percent)"
             elif self._is_full and available_bytes < coming_bytes:
                 reason = f"its disk would be more than {self._percent}% full again ([images] disk_percent)"
@@ -95,7 +94,7 @@ def places(state: ClusterState) -> tuple[NodeId, ...]:
 
 
 def disk_full_warning(nodes: Mapping[NodeId, Node]) -> str:
-    """Return a warning about nodes that accept no more images, or "" if there are none."""
+    """Return a warning about the nodes whose disks are full, or "" if there are none."""
     full = sorted(
         (node.name, node.facts.images_full) for node in nodes.values() if node.facts.images_full
     )

@@ -29,7 +29,8 @@ class ImageSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The `[gc]` settings for images.
 
     An image can be removed once it has been unused for `unused_for_ms`. Removal happens only while
-    disk usage exceeds `disk_percent` or free space is close to `free_min_bytes`.
+    disk usage exceeds `disk_percent`, free space is close to `free_min_bytes`, or the node's blob
+    store is full.
     """
 
     unused_for_ms: int = 86_400_000

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.images.blob_keeper import UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
+from cube.images.blob_keeper import FAILED_UPLOAD_MS, UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
 from cube.images.blob_upkeep import FETCH_BUDGET_MS
 from cube.images.core.blob_placement import CACHED_DISK_FULL_MS, CACHED_MS, UNNEEDED_MS
 from cube.model import commands as c
@@ -98,7 +98,7 @@ async def test_blobs_of_removed_node_are_replicated_again(three: BlobWorld) -> N
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
+async def test_full_node_accepts_uploads_and_moves_its_blobs_to_other_nodes(
     three: BlobWorld,
 ) -> None:
     first, *others = three.nodes
@@ -108,11 +108,8 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=19 * GIB)
     first.upkeep.measure()
     assert reports == ["its disk is more than 80% full ([images] disk_percent)"]
-    with pytest.raises(
-        Unavailable, match="cannot accept more images: its disk is more than 80% full"
-    ):
-        await first.blobs.begin()
     three.fill(first)
+    digests.append(await push_blob(three, first, noise(9)))
     await first.upkeep.run_once()
     # The other nodes may still lack some blobs.
     assert all(first.has(digest) for digest in digests)
@@ -122,6 +119,34 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     await first.upkeep.run_once()
     assert not any(first.has(digest) for digest in digests)
     assert all(node.has(digest) for node in others for digest in digests)
+
+
+async def test_pushed_blob_reaches_every_node_when_all_disks_count_as_full(
+    three: BlobWorld,
+) -> None:
+    for node in three.nodes:
+        node.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=5 * GIB)
+        node.upkeep.measure()
+        three.fill(node)
+    digest = await three.nodes[0].upload(b"layer")
+    assert (await three.nodes[0].blobs.secure([Blob(digest, 5)])).copies == 1
+    three.push(digest)
+    assert [await node.read(digest) for node in three.nodes] == [b"layer"] * 3
+
+
+@pytest.mark.parametrize("spare_bytes", [-1, 10])
+async def test_upload_that_does_not_fit_makes_the_disk_count_as_full_for_a_while(
+    three: BlobWorld, spare_bytes: int
+) -> None:
+    first = three.nodes[0]
+    first.disk_space = DiskSpace(total_bytes=2 * GIB, free_bytes=GIB + spare_bytes)
+    with pytest.raises(Unavailable, match="no room for images"):
+        await first.upload(noise(PIECE_BYTES))
+    first.upkeep.measure()
+    assert "no room for images" in first.blobs.full
+    first.clock.advance(FAILED_UPLOAD_MS)
+    first.upkeep.measure()
+    assert not first.blobs.full
 
 
 async def test_node_reports_full_disk_until_it_has_room_for_all_blobs_assigned_to_it(
@@ -134,7 +159,7 @@ async def test_node_reports_full_disk_until_it_has_room_for_all_blobs_assigned_t
     reports: list[str] = []
     first.upkeep.on_full = lambda: reports.append(first.blobs.full)
     # The node is expected to store 20 GiB of blobs.
-    for free_gib, is_full in ((19, True), (44, True), (46, False), (44, False)):
+    for free_gib, is_full in ((19, True), (39, True), (41, False), (39, False)):
         first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=free_gib * GIB)
         first.upkeep.measure()
         assert bool(first.blobs.full) == is_full, free_gib

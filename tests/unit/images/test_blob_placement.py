@@ -10,6 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cube.agent.node_gc import image_settings
+from cube.config.settings import GcSection, ImagesSection
 from cube.images.core.blob_placement import (
     CACHED_DISK_FULL_MS,
     CACHED_MS,
@@ -27,6 +29,7 @@ from cube.images.core.blob_placement import (
     sole_copies,
     upkeep,
 )
+from cube.images.core.image_gc import free_space_target_bytes
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.node_gc import DiskSpace
@@ -112,9 +115,19 @@ def test_disk_stays_marked_full_if_refetching_blobs_would_fill_it_again() -> Non
     """Otherwise a node would repeatedly evict its blobs and fetch them again."""
     gauge, clear = DiskSpaceGauge(80), DiskSpace(total_bytes=100, free_bytes=30)
     assert gauge.step(DiskSpace(total_bytes=100, free_bytes=19))
-    assert gauge.step(clear, coming_bytes=10)
-    assert not gauge.step(clear, coming_bytes=5)
+    assert gauge.step(clear, coming_bytes=11)
     assert not gauge.step(clear, coming_bytes=10)
+    assert not gauge.step(clear, coming_bytes=11)
+
+
+@pytest.mark.parametrize("total_gib", [8, 20, 2000])
+def test_default_gauge_is_clear_at_the_level_that_the_clean_up_reaches(total_gib: int) -> None:
+    gauge = DiskSpaceGauge(ImagesSection().disk_percent)
+    full = DiskSpace(total_bytes=total_gib << 30, free_bytes=0)
+    target_bytes = free_space_target_bytes(full, image_settings(GcSection()))
+    assert not gauge.step(msgspec.structs.replace(full, free_bytes=target_bytes - 1))
+    assert gauge.step(full)
+    assert not gauge.step(msgspec.structs.replace(full, free_bytes=target_bytes))
 
 
 @pytest.mark.parametrize("count", [10, 100])

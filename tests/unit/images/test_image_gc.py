@@ -59,6 +59,17 @@ async def test_unused_images_are_removed_before_disk_space_gets_low_enough_to_bl
     assert await rig.images.run_once() == 1
 
 
+@pytest.mark.parametrize(("percent", "removed"), [(80, 1), (100, 0)])
+async def test_unused_images_are_removed_below_the_threshold_if_the_blob_store_is_full(
+    percent: int, removed: int
+) -> None:
+    rig = GcNode(world=World(node_facts("n1", 1, images_full="full")), disk_percent=percent)
+    await rig.pull("r.test/old:1")
+    rig.clock.advance(2 * DAY_MS)
+    await rig.pull("r.test/new:1")
+    assert await rig.images.run_once() == removed
+
+
 @pytest.mark.parametrize("percent", [100])
 async def test_disk_threshold_of_100_percent_disables_automatic_image_removal(percent: int) -> None:
     rig = GcNode(disk_percent=percent, free_min_bytes=FULL_BYTES)
