@@ -119,6 +119,13 @@ class ClusterRegistry:
         reply = self._ask("HEAD", f"/v2/{repository}/manifests/{tag}", headers={"Accept": "*/*"})
         return reply.headers.get("Docker-Content-Digest", "") if reply.status == 200 else ""
 
+    def get(self, path: str, bytes_max: int) -> bytes:
+        """Return the first `bytes_max` bytes of a manifest or a blob."""
+        reply = self._ask("GET", path, headers={"Accept": "*/*"}, bytes_max=bytes_max)
+        if reply.status != 200:
+            raise reply.problem()
+        return reply.body
+
     def has_blob(self, repository: str, digest: str) -> bool:
         return self._has(f"/v2/{repository}/blobs/{digest}")
 
@@ -170,14 +177,13 @@ class ClusterRegistry:
         body: Iterator[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
         at: Address | None = None,
+        bytes_max: int = TEXT_BYTES_MAX,
     ) -> Answered:
         request = Request(method, path, {}, body, dict(headers or {}), fresh=False)
         try:
             where, connection, response = self.transport.forward(request, at)
             try:
-                return Answered(
-                    where, response.status, response.headers, response.read(TEXT_BYTES_MAX)
-                )
+                return Answered(where, response.status, response.headers, response.read(bytes_max))
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:

@@ -82,7 +82,7 @@ class Assembly:
         return self._tree(_Project(files, "", self._reading.inputs.variables, chain))
 
     def _tree(self, project: _Project) -> YamlNode | None:
-        interpolation = Interpolation(self._errors, project.variables, self._reading.assumed)
+        interpolation = Interpolation(self._errors, project.variables, self._reading.uses)
         sources: dict[str, Source | None] = {}
 
         def opened(requested: YamlNode, requester: Source) -> Source | None:
@@ -312,7 +312,13 @@ class Assembly:
                 continue
             self._reading.dotenvs.add(data)
             found = read_dotenv(
-                named(path), data, outer, self._errors, earlier=own, note=self._reading.note_unset
+                named(path),
+                data,
+                outer,
+                self._errors,
+                earlier=own,
+                note=self._reading.note_unset,
+                uses=self._reading.uses,
             )
             own |= {name: value for name, value in found.items() if value is not None}
         return {**own, **outer}

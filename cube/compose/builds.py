@@ -153,6 +153,8 @@ def _build_args(section: ComposeSection) -> list[str]:
     variables = section.reading.inputs.variables or {}
     for name, value in (section.pairs("args") or {}).items():
         text = variables.get(name) if value is None else value
+        if value is None:
+            section.reading.uses.passed(name, text)
         if text is not None:
             flags += ["--build-arg", f"{name}={text}"]
     return flags

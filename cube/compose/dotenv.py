@@ -6,7 +6,7 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 
-from cube.compose.interpolate import Interpolation
+from cube.compose.interpolate import Interpolation, VariableUses
 from cube.model.errors import BadConfig
 from cube.model.job import ENV_MAX
 from cube.model.parsing.tree_reader import Errors, shown
@@ -44,7 +44,7 @@ def read_dotenv(
     earlier: Mapping[str, str] | None = None,
     is_raw: bool = False,
     note: Callable[[str, str], None] | None = None,
-    assumed: dict[str, str] | None = None,
+    uses: VariableUses | None = None,
 ) -> dict[str, str | None]:
     """Parse a dotenv file and return its values by name.
 
@@ -52,7 +52,7 @@ def read_dotenv(
     environment. Values that are not single-quoted may refer to `variables`, to earlier lines and to
     the values of `earlier` files, in this order of precedence. With `is_raw` (format: raw), each
     value is the rest of its line, verbatim. Errors are reported at `path:line`, and so are unset
-    variables, through `note`. `assumed` is passed to Interpolation.
+    variables, through `note`. `uses` is passed to Interpolation.
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
@@ -65,7 +65,8 @@ def read_dotenv(
         return variables_read
     assigned = dict(earlier or {})
     known = ChainMap(dict(variables or {}), assigned)
-    interpolation = Interpolation(errors, known, assumed)
+    uses = uses or VariableUses()
+    interpolation = Interpolation(errors, known, uses)
     position, number = 0, 1
     counted = 0  # the position up to which `number` has counted lines
     while (position := _end(_GAP, text, position)) < len(text):
@@ -80,8 +81,9 @@ def read_dotenv(
         name, position = match[1], match.end()
         if match[2] is None:
             variables_read[name] = known.get(name)
-            if assumed is not None and name not in known:
-                assumed.setdefault(name, f"{location} is omitted")
+            uses.passed(name, known.get(name))
+            if name not in known:
+                uses.assumed.setdefault(name, f"{location} is omitted")
             continue
         quote = text[position : position + 1]
         if is_raw:

@@ -13,6 +13,8 @@ A file is shipped as a config, or as a secret if only its owner may read it. A p
 or binary files is shipped as one bundle instead (cube.model.storage.bundles). A writable path with
 a database's files is rejected. Once `cube volume import` has created the volume of such a
 directory, or of a large one, the directory is left alone.
+
+What belongs to the user who deploys is given to the task's user. All other owners are kept.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.parsing.tree_reader import shown
-from cube.model.storage.bundles import repository_of
+from cube.model.storage.bundles import NO_OWNER, KeptOwner, repository_of
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import NAME, StoredKind, StoredRef
 from cube.model.storage.volumes import plain_path
@@ -190,6 +192,8 @@ def _own_mounts(
         if name not in _PLACEHOLDER_FILES and not is_within(name, inner)
     }
     is_bundle = mounted.is_large or not _fit_into_job(reading, path, files, is_read_only)
+    if files and not is_read_only:
+        is_bundle |= any(not is_within(name, inner) for name in mounted.odd_directories)
     empty = [name for name in mounted.empty_directories if not is_within(name, inner)]
     if empty and not is_bundle:
         more = f" and {len(empty) - 1} more" if len(empty) > 1 else ""
@@ -220,6 +224,10 @@ def _own_mounts(
         # A tmpfs hides whatever the image has in this directory, as a bind mount would.
         shipped = _files(reading, at, target, path, files, is_copied=False)
         return cover + shipped if mounted.is_directory else shipped
+    if mounted.is_directory and "" in mounted.kept_owners:
+        mount = (
+            mount | _owner_keys(mounted.kept_owners[""]) | {"mode": f"{mounted.mode | 0o700:04o}"}
+        )
     volume = _volume(reading, at, mount, path, files)
     return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
 
@@ -249,6 +257,11 @@ def _bundle(
         return [files]
     volume = _volume(reading, at, mount, path, mounted.files or {path: LocalFile(b"")})
     return [*volume, files | {"copy_to": target}] if volume else []
+
+
+def _owner_keys(owner: KeptOwner) -> dict[str, object]:
+    pairs = zip(("uid", "gid"), owner, strict=True)
+    return {key: number for key, number in pairs if number is not None}
 
 
 def _ownership(directory: LocalFiles) -> dict[str, object]:
@@ -349,6 +362,8 @@ def _files(
 ) -> Mounts:
     """Return a secret or config mount for each file, and add the values to `reading.to_store`."""
     mounts: Mounts = []
+    mounted = reading.inputs.mounted[path]
+    assert mounted is not None
     for name, file in sorted(files.items()):
         file_path = posixpath.join(path, name) if name else path
         kind = _kind(file)
@@ -365,6 +380,9 @@ def _files(
             "target": f"{target}/{name}" if name else target,
             "mode": f"{mode:04o}",
         }
+        owner = mounted.kept_owners.get(name, NO_OWNER)
+        if is_copied or owner[0] is not None:  # the group alone does not decide who may read it
+            tree |= _owner_keys(owner)
         if is_copied:
             tree["copy_to"] = target
         elif name:

@@ -36,12 +36,27 @@ class _InterpolationError(Exception):
         self.hint = hint
 
 
+class VariableUses:
+    """The variables that a project's files use. See Composed.assumed and Composed.checkout."""
+
+    def __init__(self) -> None:
+        self.assumed: dict[str, str] = {}
+        self.with_value: set[str] = set()
+        self.unset: set[str] = set()  # those that nothing replaces
+
+    def passed(self, name: str, value: str | None) -> None:
+        """Record a use that has no default. `value` is None if the variable is not set."""
+        if value is None:
+            self.unset.add(name)
+        elif value:
+            self.with_value.add(name)
+
+
 class Interpolation:
     """The variable substitution for one file.
 
     `variables` is None if there is no environment, as in the API. Unset variables expand to an
     empty string. `unset` maps each unset variable to the paths of the values that use it.
-    `assumed` is filled as described for Composed.assumed.
     `filled` maps each result that contains the values of variables to those variables.
     """
 
@@ -49,10 +64,10 @@ class Interpolation:
         self,
         errors: Errors,
         variables: Mapping[str, str] | None,
-        assumed: dict[str, str] | None = None,
+        uses: VariableUses | None = None,
     ) -> None:
         self._errors = errors
-        self._assumed = {} if assumed is None else assumed
+        self._uses = uses or VariableUses()
         self._variables = variables
         self._chars = 0
         self.unset: dict[str, list[str]] = {}
@@ -144,13 +159,17 @@ class Interpolation:
                 "accepted: ${VAR} ${VAR:-default} ${VAR-default} ${VAR:?error} ${VAR?error} "
                 "${VAR:+other} ${VAR+other}",
             )
-        return self._apply_operator(path, name[0], operator, rest[len(operator) :], depth), end + 1
+        result = self._apply_operator(path, name[0], operator, rest[len(operator) :], depth)
+        value = (self._variables or {}).get(name[0])
+        if value is not None or not result:
+            self._uses.passed(name[0], value)
+        return result, end + 1
 
     def _apply_operator(self, path: str, name: str, operator: str, operand: str, depth: int) -> str:
         value = (self._variables or {}).get(name)
         is_set = value is not None and not (operator.startswith(":") and value == "")
         if value is None or (not is_set and operator == ":-" and operand):
-            self._assumed.setdefault(name, f"{path} uses the file's default")
+            self._uses.assumed.setdefault(name, f"{path} uses the file's default")
         match operator[-1]:
             case "-":
                 if is_set:
@@ -174,7 +193,8 @@ class Interpolation:
             )
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)
-            self._assumed.setdefault(name, f"an empty string is used in {path}")
+            self._uses.assumed.setdefault(name, f"an empty string is used in {path}")
+        self._uses.passed(name, self._variables.get(name))
         return self._use(name, self._variables.get(name, ""))
 
     def _use(self, name: str, value: str) -> str:

@@ -15,6 +15,7 @@ from cube.compose.differences import note_differences
 from cube.compose.discovery import note_discovery
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
+from cube.compose.interpolate import VariableUses
 from cube.compose.mounts import collect_local_paths, sources_by_user
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Note, Weight, summarize_notes
@@ -32,6 +33,7 @@ from cube.compose.volume_drivers import driver_mount
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.jobfile.volumes import VOLUME
+from cube.model.checkouts import Checkout
 from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
@@ -79,6 +81,8 @@ class Composed(msgspec.Struct, frozen=True):
     assumed: dict[str, str] = {}
     to_send: tuple[BundleToSend, ...] = ()
     has_own_copies: bool = False  # peers get separate copies of a path; see own_copies.py
+    checkout: Checkout = Checkout()  # has only the variables, because files need Git
+    volume_paths: dict[str, str] = {}  # maps volumes to the local paths that they stand for
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -130,9 +134,9 @@ def parse_project(
     assert files
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
-    assumed: dict[str, str] = {}
+    uses = VariableUses()
     given = inputs
-    inputs, unset = _with_dotenv(inputs, assumed)
+    inputs, unset = _with_dotenv(inputs, uses)
     reading, tree = _assemble(files, inputs)
     if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
         # As in Docker Compose, the files can refer to COMPOSE_PROJECT_NAME no matter how the
@@ -182,9 +186,14 @@ def parse_project(
         tuple(reading.conversions),
         routed,
         project,
-        assumed | reading.assumed,
+        uses.assumed | reading.uses.assumed,
         tuple(reading.to_send.values()),
         bool(reading.copied_for_each),
+        Checkout(
+            variables=tuple(sorted(uses.with_value | reading.uses.with_value)),
+            unset=tuple(sorted(uses.unset | reading.uses.unset)),
+        ),
+        reading.volumes,
     )
 
 
@@ -243,7 +252,7 @@ def _texts(files: tuple[ComposeFile, ...], inputs: ProjectInputs) -> list[bytes]
 
 
 def _with_dotenv(
-    inputs: ProjectInputs, assumed: dict[str, str]
+    inputs: ProjectInputs, uses: VariableUses
 ) -> tuple[ProjectInputs, list[tuple[str, str]]]:
     """Return the inputs with the variables from `.env`, and the place and name of each unset one.
 
@@ -260,7 +269,7 @@ def _with_dotenv(
         inputs.variables,
         reading.errors,
         note=lambda *note: unset.append(note),
-        assumed=assumed,
+        uses=uses,
     )
     reading.errors.raise_if_any()
     below = {name: value for name, value in found.items() if value is not None}
@@ -400,7 +409,7 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
                 problem = f"is skipped: none of its profiles ({profile_names}) is active"
                 reading.note(path, problem, Weight.QUIET)
                 if PROFILES_VARIABLE not in (reading.inputs.variables or {}):
-                    reading.assumed.setdefault(PROFILES_VARIABLE, f"{path} is skipped")
+                    reading.uses.assumed.setdefault(PROFILES_VARIABLE, f"{path} is skipped")
                 continue
         active_services.append(name)
     for profile in requested:

@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping
 
+from cube.compose.interpolate import VariableUses
 from cube.compose.keys import SECTIONS, Key, Support
 from cube.compose.notes import Note, Weight
 from cube.compose.placed import PlacedErrors, place
@@ -60,7 +61,7 @@ class Reading:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
-        self.assumed: dict[str, str] = {}  # see Composed.assumed
+        self.uses = VariableUses()
         self.conversions: list[str] = []  # see Composed.conversions
         self.services: dict[str, tuple[str, object]] = {}  # the path and tree of every service
         self.groups: dict[str, str] = {}  # maps each active service to its group

@@ -22,6 +22,7 @@ from cube.compose.section import (
     pair,
 )
 from cube.jobfile.keys import NAME
+from cube.model.checkouts import ENV_FILE
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
 SHELL = ("/bin/sh", "-c")
@@ -128,6 +129,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
     for path, file, required, is_raw in _env_files(section):
         data = reading.file(file, path, required=required)
         if data is None:
+            reading.uses.unset.add(ENV_FILE + file)
             continue
         reading.dotenvs.add(data)
         found = read_dotenv(
@@ -138,8 +140,10 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             earlier=env,
             is_raw=is_raw,
             note=reading.note_unset,
-            assumed=reading.assumed,
+            uses=reading.uses,
         )
+        if any(found.values()):
+            reading.uses.with_value.add(ENV_FILE + file)
         for name, value in found.items():
             if value is not None:
                 env[name], origins[name] = value, path
@@ -158,9 +162,11 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             )
         elif name in reading.inputs.variables:
             env[name] = reading.inputs.variables[name]
+            reading.uses.passed(name, env[name])
         else:
             env.pop(name, None)
-            reading.assumed.setdefault(name, f"{origins[name]} is omitted")
+            reading.uses.passed(name, None)
+            reading.uses.assumed.setdefault(name, f"{origins[name]} is omitted")
     for name, text in env.items():
         reading.put(("groups", group.name, "env", name), text, origins[name])
 

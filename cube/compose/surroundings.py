@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from cube.model.images.repository import digest_of
-from cube.model.storage.bundles import Listing
+from cube.model.storage.bundles import KeptOwner, Listing
 
 
 class Bundle(msgspec.Struct, frozen=True):
@@ -46,6 +46,10 @@ class LocalFiles(msgspec.Struct, frozen=True):
     owner: tuple[int, int] = (0, 0)  # of a directory
     mode: int = 0o755
     is_large: bool = False
+    # the entries that are not the deploying user's; the path itself is ""
+    kept_owners: Mapping[str, KeptOwner] = {}
+    # the directories whose owner only a bundle can keep, because they are not like the top one
+    odd_directories: tuple[str, ...] = ()
     pack: Callable[[tuple[str, ...], bool], Bundle | str] = lambda *_: "cannot be read"
 
 

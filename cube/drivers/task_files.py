@@ -218,12 +218,12 @@ def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     has_owner = file.uid is not None or file.gid is not None
     if not file.mode & 0o004 or (agent_ids[0] == 0 and has_owner):
         uid, gid = owner or agent_ids
-    uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
+        uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
     if agent_ids[0] != 0 and (uid, gid) != agent_ids:
         raise DriverFailed(
             "owner_not_allowed",
-            f"{file.value.ref}: the agent must run as root to set the owner to {uid}:{gid}; omit "
-            'uid and gid, and set mode to "0444"',
+            f"{file.value.ref}: the agent must run as root to set the owner to {uid}:{gid}; "
+            'set mode to "0444"',
             transient=False,
         )
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)

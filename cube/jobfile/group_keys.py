@@ -297,7 +297,7 @@ MOUNT = Section(
         applies=lambda mount: _is_file(mount) or mount.uid is not None,
         help="`secret`, `config`, `tmpfs`: the owner. Defaults to the task's user, or to root for "
         "a tmpfs and for a read-only file that all users can read. A new `volume` gets this owner "
-        "if the task starts as root.",
+        "if the task starts as root, or if files are copied into it.",
         example="101",
     ),
     Key(

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 import msgspec
 
 from cube.model.autoscaling import ScaleDecision
+from cube.model.checkouts import Checkout
 from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.derived import once_per_change
@@ -244,6 +245,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `origin`: where the version came from (model.origin); empty if unknown.
     - `edits`: the paths that `cube update` changed relative to the submitted file.
     - `platforms`: the platforms of external images by reference, if they were looked up.
+    - `checkout`: the variables and files that a compose file was deployed with, if they are known.
     """
 
     version: int
@@ -264,6 +266,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     # cube.model.proxy_trust).
     approved: bool = False
     platforms: dict[str, tuple[str, ...]] = {}
+    checkout: Checkout | None = None
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -563,6 +566,12 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         job = self.jobs.get(task.job_id)
         entry = None if job is None else job.entry_of(task.version)
         return {} if entry is None else entry.uses
+
+    def checkout_of(self, task: Task) -> Checkout:
+        """Return what is known about the checkout from which the task's version was deployed."""
+        job = self.jobs.get(task.job_id)
+        entry = None if job is None else job.entry_of(task.version)
+        return (entry and entry.checkout) or Checkout()
 
     def digest_for(self, task: Task) -> str:
         """Return the digest of the task's image, or "" if it is not known yet."""

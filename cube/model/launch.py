@@ -6,6 +6,7 @@ import enum
 
 import msgspec
 
+from cube.model.checkouts import Checkout
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
@@ -154,6 +155,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # application; see App.claimed.
     volume_claims: dict[str, str] = {}
     volume_copies: dict[str, LaunchCopy] = {}  # by volume name; use copy_of()
+    checkout: Checkout = Checkout()  # says which copied files may be deleted
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"

@@ -56,6 +56,7 @@ SINCE: dict[str, int] = {
     "AnnounceShutdown": 5,
     "ApplyPlan.pulls": 5,
     "BasicAuth": 5,
+    "Checkout": 6,
     "Database": 5,
     "DnsError": 5,
     "DnsFailure": 5,
@@ -108,6 +109,7 @@ SINCE: dict[str, int] = {
     "IngressSettings.dashboard_site": 5,
     "Job.forgotten": 5,
     "JobSpec.confidential": 5,
+    "JobVersion.checkout": 6,
     "JobVersion.platforms": 5,
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
@@ -168,6 +170,7 @@ SINCE: dict[str, int] = {
     "Stored.is_confidential": 5,
     "Stream": 5,
     "StreamStep": 5,
+    "SubmitJob.checkout": 6,
     "SubmitJob.platforms": 5,
     "TakeOverRecords": 5,
     "Task.has_lost_health": 5,
@@ -202,6 +205,7 @@ DRAIN_LEVEL = 5  # from then on, all nodes wait for requests, and keep a last re
 LARGE_JOBS_LEVEL = 5  # from then on, jobs may have more variables, and their entries be compressed
 _OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
+CHECKOUT_LEVEL = SINCE["Checkout"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 ACCESS_LEVEL = SINCE["Middleware.allow"]  # also for logins, h2c and sticky sessions
 PLATFORMS_LEVEL = SINCE["SubmitJob.platforms"]

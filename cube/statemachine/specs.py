@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cube.model.checkouts import Checkout
 from cube.model.cluster import JobVersion
 from cube.model.derived import once_per_object
 from cube.model.encoding.content import encode_content
@@ -23,7 +24,7 @@ from cube.model.job import JobSpec
 # cached because changing a secret gives up to JOBS_MAX_EACH jobs a new version with an unchanged
 # spec
 @once_per_object
-def size_of(spec: JobSpec) -> int:
+def size_of(spec: JobSpec | Checkout) -> int:
     return len(encode_content(spec))
 
 
@@ -32,9 +33,11 @@ def growth(before: Iterable[JobVersion], after: Iterable[JobVersion]) -> int:
     if before is after:
         return 0
     counts: dict[int, int] = {}
-    specs: dict[int, JobSpec] = {}
+    specs: dict[int, JobSpec | Checkout] = {}
     for sign, versions in ((-1, before), (1, after)):
         for version in versions:
-            specs[id(version.spec)] = version.spec
-            counts[id(version.spec)] = counts.get(id(version.spec), 0) + sign
+            for part in (version.spec, version.checkout):
+                if part is not None:
+                    specs[id(part)] = part
+                    counts[id(part)] = counts.get(id(part), 0) + sign
     return sum(count * size_of(specs[key]) for key, count in counts.items() if count)

@@ -596,6 +596,7 @@ class WorkerLoop:
         launch = with_app_limits(instruction.launch, state.apps)
         if task := state.tasks.get(launch.task_id):
             launch = msgspec.structs.replace(launch, resumes=resumed_by(state, task))
+            launch = msgspec.structs.replace(launch, checkout=state.checkout_of(task))
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)

@@ -194,7 +194,8 @@ def test_unprivileged_agent_rejects_files_that_must_be_owned_by_another_user(
         _ = files.write(launch(file("/a")), (101, 101))
     assert caught.value.code == "owner_not_allowed"
     with pytest.raises(DriverFailed):
-        _ = files.write(launch(file("/a", mode=0o444, uid=7)), None)
+        _ = files.write(launch(file("/a", uid=7)), None)
+    assert len(files.write(launch(file("/a", mode=0o444, uid=7)), None)) == 1
     assert len(files.write(launch(file("/a", mode=0o444)), (101, 101))) == 1
 
 

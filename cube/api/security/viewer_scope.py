@@ -74,7 +74,14 @@ def _hidden_job(job: Job, before: Job | None, shown: Job | None) -> Job:
     if before is not None and shown is not None and before.versions is job.versions:
         return replace(job, versions=shown.versions)
     masks = _Masks()
-    newest_first = [replace(one, spec=masks.spec(one.spec)) for one in reversed(job.versions)]
+    newest_first = [
+        replace(
+            version,
+            spec=masks.spec(version.spec),
+            checkout=version.checkout and version.checkout.without_files(),
+        )
+        for version in reversed(job.versions)
+    ]
     return replace(job, versions=tuple(reversed(newest_first)))
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from cube.client.registry import PIECE_BYTES, ClusterRegistry
 from cube.compose.hostpaths import shipped_mode
@@ -14,13 +16,18 @@ from cube.compose.preparation import BundleToSend
 from cube.compose.surroundings import Bundle
 from cube.model.images.repository import Blob, digest_of
 from cube.model.storage import bundles
-from cube.model.storage.bundles import Entry, EntryKind, Listing
+from cube.model.storage.bundles import NO_OWNER, Entry, EntryKind, KeptOwner, Listing
 
 # The average size of a pack. Only the packs that have changed are sent and stored again.
 PACK_BYTES = 16 << 20
 
 
-def make_bundle(top: Path, found: Sequence[tuple[str, os.stat_result]], mode: int) -> Bundle:
+def make_bundle(
+    top: Path,
+    found: Sequence[tuple[str, os.stat_result]],
+    mode: int,
+    owners: Mapping[str, KeptOwner],
+) -> Bundle:
     """Hash the named entries below `top`. Raise OSError if one of them cannot be read."""
     entries: list[Entry] = []
     packs: list[Blob] = []
@@ -45,6 +52,9 @@ def make_bundle(top: Path, found: Sequence[tuple[str, os.stat_result]], mode: in
     if pack_bytes:
         packs.append(Blob(f"sha256:{pack.hexdigest()}", pack_bytes))
     listing = Listing(tuple(entries), tuple(packs), _directory_mode(mode))
+    if owners:
+        names = ("", *(entry.name for entry in entries))
+        listing = replace(listing, owners=tuple(owners.get(name, NO_OWNER) for name in names))
     data = bundles.encode_listing(listing)
     return Bundle(str(top), listing, bundles.manifest_of(Blob(digest_of(data), len(data)), packs))
 

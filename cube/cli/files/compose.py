@@ -39,6 +39,7 @@ def read_compose(
     Paths in all files are relative to the first file's directory. With `client`, the job is adapted
     to the application that owns it. Raise CommandError if the files are invalid.
     """
+    from cube.cli.files.checkouts import is_supported
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed
@@ -85,7 +86,9 @@ def read_compose(
                 files[path], modes[path] = _read(gate, directory, path)
             for path in parsed.mounted:
                 gate.check(directory / path)
-                mounted[path] = files_at(directory / path)
+                found = mounted[path] = files_at(directory / path)
+                if found and found.kept_owners and client and not is_supported(client):
+                    mounted[path] = replace(found, kept_owners={}, odd_directories=())
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
         names = ", ".join(str(file) for file, _ in named)

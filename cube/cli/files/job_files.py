@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
+import msgspec
 
 from cube.cli.confirm import reserve_input
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError, clean
+from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths, real_path
 from cube.cli.output import note
 
@@ -189,6 +191,7 @@ class ReadJob(NamedTuple):
     project: str = ""
     to_send: tuple[BundleToSend, ...] = ()
     spec: JobSpec | None = None
+    deletions: tuple[str, ...] = ()  # sentences about copied files; the user must agree to them
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -200,6 +203,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     found, format_ = _read(files)
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
+    from cube.cli.files.checkouts import describe_checkout
     from cube.cli.files.compose import (
         for_oldest_node,
         read_compose,
@@ -207,13 +211,18 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         with_free_sites,
     )
     from cube.jobfile.render import render
+    from cube.model.checkouts import CHECKOUT_KEY
     from cube.model.job import DriverName
 
     composed = read_compose(found, files.profiles, files.project, client=client)
+    checkout = None
+    deletions: list[str] = []
     if client is not None:
         composed = with_free_sites(client, with_existing_volumes(client, composed))
         composed = for_oldest_node(client, composed)
-    data = json.dumps(render(composed.spec)).encode()
+        checkout, deletions = describe_checkout(client, composed, directory_of(files.names[0]))
+    added = {CHECKOUT_KEY: msgspec.to_builtins(checkout)} if checkout else {}
+    data = json.dumps(render(composed.spec) | added).encode()
     has_processes = any(
         group.driver is DriverName.PROCESS for group in composed.spec.groups.values()
     )
@@ -228,6 +237,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         composed.project,
         composed.to_send,
         composed.spec,
+        tuple(deletions),
     )
 
 

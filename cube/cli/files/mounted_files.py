@@ -5,15 +5,20 @@ from __future__ import annotations
 import functools
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from cube.cli.files.read_gate import real_path
 from cube.compose.database_files import HEAD_BYTES, is_database_file
 from cube.compose.hostpaths import FILES_MAX, is_within
 from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
+from cube.model.job import ID_MAX
 from cube.model.storage import bundles
+from cube.model.storage.bundles import KeptOwner
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX
-from cube.model.units import format_size
+from cube.model.units import format_size, whole_number
 
 # Maximum number of entries in a directory whose files become configs.
 ENTRIES_MAX = 1_000
@@ -27,14 +32,11 @@ def files_at(path: Path) -> LocalFiles | None:
         info, top = path.stat(), real_path(path)
         pack = functools.cache(functools.partial(_pack, top))
         if stat.S_ISREG(info.st_mode):
-            return LocalFiles({"": _file(path)}, pack=pack)
+            return LocalFiles({"": _file(path)}, kept_owners=_kept_owners([("", info)]), pack=pack)
         if stat.S_ISDIR(info.st_mode):
-            files, empty = _small_directory(top) or ({}, None)
-            return LocalFiles(
-                files,
+            return replace(
+                _small_directory(top, info) or LocalFiles({}, is_large=True),
                 is_directory=True,
-                is_large=empty is None,
-                empty_directories=empty or (),
                 owner=(info.st_uid, info.st_gid),
                 mode=info.st_mode & 0o777,
                 pack=pack,
@@ -46,8 +48,8 @@ def files_at(path: Path) -> LocalFiles | None:
     return LocalFiles({}, trouble="is neither a file nor a directory")
 
 
-def _small_directory(top: Path) -> tuple[dict[str, LocalFile], tuple[str, ...]] | None:
-    """Return the files and the empty directories, unless there is more than a few plain files."""
+def _small_directory(top: Path, top_info: os.stat_result) -> LocalFiles | None:
+    """Return the directory's contents, unless there is more than a few plain files."""
     try:
         found = _scan(top, (), ENTRIES_MAX)
         directories = {name for name, info in found if stat.S_ISDIR(info.st_mode)}
@@ -55,10 +57,43 @@ def _small_directory(top: Path) -> tuple[dict[str, LocalFile], tuple[str, ...]] 
         if len(names) > FILES_MAX or not all((top / name).is_file() for name in names):
             return None
         empty = directories - {os.path.dirname(name) for name, _ in found}
-        return {name: _file(top / name) for name in names}, tuple(sorted(empty))
+        infos = {"": top_info} | {name: (top / name).stat() for name, _ in found}
+        owners = _kept_owners(infos.items())
+        odd = (
+            name
+            for name in sorted(directories)
+            if owners.get(name) != owners.get("")
+            or (name in owners and (name in empty or infos[name].st_mode != top_info.st_mode))
+        )
+        return LocalFiles(
+            {name: _file(top / name) for name in names},
+            empty_directories=tuple(sorted(empty)),
+            kept_owners=owners,
+            odd_directories=tuple(odd),
+        )
     # Packing reports the problem, unless it is in a part that is mounted separately.
     except (OSError, ValueError):
         return None
+
+
+def _kept_owners(found: Iterable[tuple[str, os.stat_result]]) -> dict[str, KeptOwner]:
+    """Return the owners of the entries whose user or group is not that of the user who deploys."""
+    uids, gids = _own_ids("SUDO_UID", os.geteuid()), _own_ids("SUDO_GID", os.getegid())
+    owners: dict[str, KeptOwner] = {}
+    for name, info in found:
+        if max(info.st_uid, info.st_gid) > ID_MAX:
+            continue  # no container can have such a user
+        if info.st_uid not in uids:
+            owners[name] = info.st_uid, info.st_gid
+        elif info.st_gid not in gids:
+            owners[name] = None, info.st_gid
+    return owners
+
+
+def _own_ids(sudo_variable: str, own: int) -> set[int]:
+    """Return the process's id, and that of the user who has become root with sudo."""
+    caller = whole_number(os.environ.get(sudo_variable, ""), 10) if not os.geteuid() else None
+    return {own} if caller is None else {own, caller}
 
 
 def _file(path: Path) -> LocalFile:
@@ -108,7 +143,8 @@ def _pack(top: Path, left_out: tuple[str, ...], is_written: bool) -> Bundle | st
                 if is_database_file(name or top.name, opened.read(HEAD_BYTES)):
                     subject = f"contains {name!r}, which " if name else ""
                     return f"{subject}looks like the files of a database that may be in use"
-        bundle = make_bundle(top, found, info.st_mode if is_directory else 0o755)
+        owners = _kept_owners([("", info), *found])
+        bundle = make_bundle(top, found, info.st_mode if is_directory else 0o755, owners)
     except OSError as error:
         name = os.path.relpath(error.filename or top, top)
         return f"cannot be read ({'' if name == '.' else f'{name!r}: '}{error.strerror})"

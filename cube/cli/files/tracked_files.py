@@ -32,8 +32,10 @@ class TrackedFiles:
         self._edits_since_ns = math.inf
         roots = (path for path in (directory, *directory.parents) if os.path.lexists(path / ".git"))
         root = next(roots, None)
+        self.exists = False
         if root is None or Path(os.path.realpath(Path.home())).is_relative_to(root):
             return
+        self.exists = True
         git = root / ".git"
         try:
             parts = list(git.iterdir()) if stat.S_ISDIR(git.lstat().st_mode) else [git]
@@ -49,6 +51,10 @@ class TrackedFiles:
     def has_files_in(self, path: Path) -> bool:
         """Return True if the path is a directory with tracked files below it."""
         return path in self._directories and not os.path.islink(path)
+
+    def lists(self, path: Path) -> bool:
+        """Return True if the index has the path, or a file below it. The index may be forged."""
+        return path in self._blobs or path in self._directories
 
     def has(self, path: Path) -> bool:
         """Return True if the path is a tracked file or link.

@@ -20,12 +20,10 @@ from cube.model.storage import copies
 from cube.model.storage.bundles import BYTES_MAX, bundles_in, repository_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
 from cube.model.storage.surveys import roots_of
-from cube.model.units import format_size, listed, plural
+from cube.model.units import format_size
 from cube.model.views.tasks import TaskView
-from cube.model.volume_claims import NAMES_SHOWN_MAX
 
 CONFLICTS_SHOWN_MAX = 40
-DELETED_MAX = 32  # a deploy asks before it deletes more of a bundle's files, or most of them
 # local files that are copied into a volume, keyed by their names within the volume
 Copies = dict[str, PendingValue]
 
@@ -92,10 +90,7 @@ def copy_conflicts(
     values: Sequence[PendingValue],
     to_send: Sequence[BundleToSend] = (),
 ) -> list[str]:
-    """Return a warning for each writable file that has changed both locally and in its volume.
-
-    Also warn if so many files are gone that the checkout may be incomplete.
-    """
+    """Return a warning for each writable file that has changed both locally and in its volume."""
     wanted = _copies_by_volume(new, {item.value.ref: item for item in values})
     bundled = _bundles_by_volume(new, {item.source: item for item in to_send})
     # A bundle that the job already copies changes nothing.
@@ -177,7 +172,7 @@ def _conflicts_in(
         client, task.id, f"{directory}/{copies.MANIFEST}", copies.MANIFEST_BYTES_MAX
     )
     records = copies.parse_manifest(manifest)
-    base = {name: copies.mark_in(text) for name, text in records.items()}
+    base = {name: record.mark for name, record in records.items()}
     origins = {name: one.value.origin for name, one in files.items()}
     wanted = {name: copies.digest_of(one.value.data) for name, one in files.items()}
     if item is not None:
@@ -185,12 +180,6 @@ def _conflicts_in(
         for entry in copies.entries_in(volume, volume.target, listing):
             wanted[entry.name] = copies.mark_of(entry)
             origins[entry.name] = item.origin + ("" if listing.is_file else f"/{entry.name}")
-    bundled = {name for name, text in records.items() if text != base[name]}  # these have a mode
-    if len(gone := sorted(bundled - wanted.keys())) > min(DELETED_MAX, len(bundled) // 2):
-        yield (
-            f"{plural(len(gone), 'file')} would be deleted from volume {volume.source}, because "
-            f"this checkout does not have them: {listed([repr(name) for name in gone], NAMES_SHOWN_MAX)}"
-        )
     changed = {
         name for name, mark in wanted.items() if mark not in (base.get(name), copies.DIRECTORY_MARK)
     }

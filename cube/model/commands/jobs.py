@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.checkouts import Checkout
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import JobSpec
@@ -15,7 +16,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     - `new_id`: the job's id if it is created.
     - `expected_version`: the required current version; 0 for a new job, None for any.
     - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older releases.
-    - `format`, `origin`, `edits`: see JobVersion.
+    - `format`, `origin`, `edits`, `checkout`: see JobVersion.
     - `may_restore_groups`: restore removed groups if this version fails; False in older releases.
     - `same_images`: images that keep their current digests even if their tags have moved.
     - `tags`: current registry digests of the newest version's images, if they were looked up.
@@ -35,6 +36,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
     same_images: tuple[str, ...] = ()
     tags: dict[str, str] = {}
     platforms: dict[str, tuple[str, ...]] = {}
+    checkout: Checkout | None = None
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):

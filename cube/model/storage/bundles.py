@@ -2,8 +2,8 @@
 
 A bundle is an OCI artifact in the repository JOB/cube-files, so the image store replicates it. Its
 first layer is a *listing* of the entries. The other layers are *packs*, which hold the contents of
-the files, one after another. It has no times or owners, so its digest depends only on names, modes
-and contents. Nothing is compressed, and a node parses nothing but the listing, which is untrusted.
+the files, one after another. It has no times, and no owner who deployed it, so every checkout gives the
+same digest. Nothing is compressed, and a node parses nothing but the listing, which is untrusted.
 
 A mount of type `files` names a bundle as REPOSITORY@DIGEST.
 """
@@ -18,7 +18,7 @@ import msgspec
 
 from cube.model.images.manifests import OCI_IMAGE
 from cube.model.images.repository import BLOBS_MAX, Blob, digest_of
-from cube.model.job import JobSpec, MountType
+from cube.model.job import ID_MAX, JobSpec, MountType
 
 REPOSITORY_SUFFIX = "/cube-files"
 VOLUME_PREFIX = "cube-files-"  # of the engine's volumes that hold read-only bundles
@@ -31,6 +31,10 @@ PATH_BYTES_MAX = 1024
 PART_BYTES_MAX = 255  # the kernel's NAME_MAX
 _ESCAPED = re.compile(r"/((?:[0-9a-f]{2})+)")
 _HEX_DIGEST = re.compile(r"[0-9a-f]{64}")
+
+# The uid and gid that a copy keeps. None stands for the user who deploys, and becomes the task's.
+KeptOwner = tuple[int | None, int | None]
+NO_OWNER: KeptOwner = (None, None)
 
 
 class EntryKind(enum.StrEnum):
@@ -56,6 +60,12 @@ class Listing(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...]
     packs: tuple[Blob, ...] = ()
     mode: int = 0o755  # of the top directory
+    # of the top directory and then of each entry; omitted if all belong to the user who deploys
+    owners: tuple[KeptOwner, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def all_owners(self) -> tuple[KeptOwner, ...]:
+        return self.owners or (NO_OWNER,) * (1 + len(self.entries))
 
     @property
     def is_file(self) -> bool:
@@ -64,6 +74,11 @@ class Listing(msgspec.Struct, frozen=True):
     @property
     def size_bytes(self) -> int:
         return sum(pack.size_bytes for pack in self.packs)
+
+
+def resolve_owner(kept: KeptOwner, task: tuple[int, int]) -> tuple[int, int]:
+    uid, gid = kept
+    return task[0] if uid is None else uid, task[1] if gid is None else gid
 
 
 def repository_of(job: str) -> str:
@@ -138,6 +153,9 @@ def parse_listing(data: bytes, stored: Iterable[Blob]) -> Listing:
         raise ValueError("it refers to a blob that it does not contain")
     if sum(entry.size_bytes for entry in raw.entries) != raw.size_bytes or raw.mode & ~0o777:
         raise ValueError("its size or mode is wrong")
+    ids = {number or 0 for owner in raw.all_owners for number in owner}
+    if len(raw.all_owners) != 1 + len(raw.entries) or min(ids) < 0 or max(ids) > ID_MAX:
+        raise ValueError("its owners are invalid")
     entries = tuple(
         msgspec.structs.replace(one, name=unescape(one.name), target=unescape(one.target))
         for one in raw.entries

@@ -8,6 +8,9 @@ Before each start, the driver does a three-way comparison of the job's file, the
 and the *base*. The base is the content that the driver last copied. `cube run` does the same
 comparison so that it can ask the user about conflicts. A manifest in the volume holds the *mark*
 of each base, which for a file is its digest. Tasks can modify the manifest, so it is untrusted.
+
+A file that the job no longer has may be data that this checkout lacks. It is therefore deleted only
+if Git tracked it, or if the user has agreed (see cube.model.checkouts).
 """
 
 from __future__ import annotations
@@ -16,12 +19,13 @@ import enum
 import hashlib
 import itertools
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import msgspec
 
 from cube.model.job import GroupSpec, MountSpec, MountType
 from cube.model.storage import bundles
-from cube.model.storage.bundles import Entry, EntryKind, Listing
+from cube.model.storage.bundles import Entry, EntryKind, KeptOwner, Listing
 from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
@@ -37,6 +41,29 @@ MANIFEST = ".cube-copies"
 MANIFEST_BYTES_MAX = bundles.LISTING_BYTES_MAX
 FILE_BYTES_MAX = 4 << 20  # a secret or config that has grown beyond this size is never replaced
 DIRECTORY_MARK = "/"
+TRACKED = "tracked"  # the status of an entry that Git tracked when it was copied
+KEPT = "kept"  # the status of an entry that the job no longer has, and that was not deleted
+
+
+class Record(NamedTuple):
+    """A manifest's record of an entry. Only a bundle's files have a `mode`."""
+
+    mark: str
+    mode: str = ""
+    owner: str = ""  # see owner_text()
+    status: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Record:
+        return cls(*text.split(":", 3))
+
+    @property
+    def text(self) -> str:
+        return ":".join(self).rstrip(":")
+
+    def is_like(self, other: Record | None) -> bool:
+        """Return True if the records differ in nothing but their status."""
+        return other is not None and self == other._replace(status=self.status)
 
 
 class CopyStep(enum.Enum):
@@ -140,13 +167,8 @@ def mark_of(entry: Entry) -> str:
     return entry.digest or link_mark(entry.target)
 
 
-def record_of(entry: Entry) -> str:
-    """Return the manifest's record of a bundle's entry, which is its mark and a file's mode."""
-    return mark_of(entry) + (f":{entry.mode:o}" if entry.kind is EntryKind.FILE else "")
-
-
-def mark_in(record: str | None) -> str | None:
-    return record.partition(":")[0] if record else None
+def owner_text(owner: KeptOwner) -> str:
+    return ".".join("" if number is None else str(number) for number in owner).rstrip(".")
 
 
 def entries_in(volume: MountSpec, target: str, listing: Listing) -> list[Entry]:
@@ -156,11 +178,16 @@ def entries_in(volume: MountSpec, target: str, listing: Listing) -> list[Entry]:
     return list(listing.entries)
 
 
-def encode_manifest(records: Mapping[str, str]) -> bytes:
-    return msgspec.json.encode({bundles.escape(name): text for name, text in records.items()})
+def encode_manifest(records: Mapping[str, Record]) -> bytes:
+    texts = {bundles.escape(name): record.text for name, record in records.items()}
+    data = msgspec.json.encode(texts)
+    if len(data) > MANIFEST_BYTES_MAX:  # a kept file that has no record counts as the task's own
+        current = {name: record for name, record in records.items() if record.status != KEPT}
+        return data if len(current) == len(records) else encode_manifest(current)
+    return data
 
 
-def parse_manifest(data: bytes | None) -> dict[str, str]:
+def parse_manifest(data: bytes | None) -> dict[str, Record]:
     """Return the manifest's records by file name, ignoring names that point outside the volume."""
     try:
         digests = msgspec.json.decode(data or b"{}", type=dict[str, str])
@@ -168,7 +195,7 @@ def parse_manifest(data: bytes | None) -> dict[str, str]:
         return {}
     names = ((bundles.unescape(name), record) for name, record in digests.items())
     return {
-        name: record
+        name: Record.parse(record)
         for name, record in itertools.islice(names, bundles.ENTRIES_MAX)
         if bundles.is_inner_name(name)
     }

@@ -33,13 +33,13 @@ def parents_of(name: str) -> list[str]:
     return ["/".join(parts[:end]) for end in range(1, len(parts))]
 
 
-def roots_of(names: Collection[str]) -> list[str]:
-    """Return at most ARCHIVES_MAX paths that contain all the names. "" is the whole volume."""
+def roots_of(names: Collection[str], roots_max: int = ARCHIVES_MAX) -> list[str]:
+    """Return at most `roots_max` paths that contain all the names. "" is the whole volume."""
     # A request cannot name a path that is not UTF-8, so its directory is read instead.
     paths = [list(itertools.takewhile(str.isprintable, name.split("/"))) for name in names]
     for depth in range(max(map(len, paths), default=0) if all(paths) else 0, 0, -1):
         roots = {"/".join(parts[:depth]) for parts in paths}
-        if len(roots) <= ARCHIVES_MAX:
+        if len(roots) <= roots_max:
             return sorted(root for root in roots if roots.isdisjoint(parents_of(root)))
     return [""] if names else []
 

@@ -6,6 +6,8 @@ from typing import Annotated
 
 import msgspec
 
+from cube.model.checkouts import Checkout
+
 # A job with the same structure as a job file. cube.jobfile.keys defines its keys.
 JobTree = Annotated[
     dict[str, object], msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Job"})
@@ -77,6 +79,8 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[RunView, ...] = ()
     # images in the job spec that are stored in the cluster's own registry
     cluster_images: tuple[str, ...] = ()
+    # the variables and files that a compose file was deployed with; job listings omit it
+    checkout: Checkout | msgspec.UnsetType = msgspec.UNSET
 
 
 class JobChanged(msgspec.Struct, frozen=True, kw_only=True):

@@ -57,6 +57,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         digests=pins,
         pinned=tuple(pins),
         platforms=images.platforms(body, newest),
+        checkout=body.checkout,
     )
     if job is None:
         if draft.job_count() >= JOBS_MAX:
@@ -83,6 +84,13 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         learned = msgspec.structs.replace(job.versions[-1], platforms=wanted.platforms)
         job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
         draft.put_job(job, "platforms_found")  # the event wakes the scheduler
+    if _is_same(wanted, job.versions[-1]) and body.checkout not in (
+        None,
+        job.versions[-1].checkout,
+    ):
+        learned = msgspec.structs.replace(job.versions[-1], checkout=body.checkout)
+        job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
+        draft.put_job(job, "")
     if _is_same(wanted, job.versions[-1]) and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
     if job.spec.type is not body.spec.type:

@@ -69,6 +69,7 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         pinned=newest.pinned,
         platforms=newest.platforms,
         format=newest.format,
+        checkout=newest.checkout,
     )
     child = _add(draft, body, job, version, OneOff(body.is_attached))
     return RunStarted(child.id, child.name, child.run)

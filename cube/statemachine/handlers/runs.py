@@ -155,6 +155,7 @@ def _version_of_run(draft: Draft, job: Job, spec: JobSpec) -> JobVersion:
         looked_up=newest.looked_up,
         platforms=newest.platforms,
         format=newest.format,
+        checkout=newest.checkout,
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.model.checkouts import Checkout
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch, LaunchCopy, LaunchFile, LaunchValue
@@ -39,6 +40,8 @@ class Volume:
 
     def __init__(self, rig: DockerRig) -> None:
         self.rig, self.name = rig, f"copies-{secrets.token_hex(4)}"
+        self.untracked: tuple[str, ...] = ()
+        self.owner: int | None = None
 
     def launch(self, files: dict[str, str], script: str, image: str = IMAGE) -> Launch:
         """Return a launch spec that copies `files` into /data.
@@ -53,12 +56,16 @@ class Volume:
                 mode=0o644,
                 data=content.encode(),
                 copy_to="/data",
+                uid=self.owner,
             )
             for name, content in files.items()
         )
         launch = shell(self.rig.launch(new_task_id()), script)
-        mounts = (MountSpec(MountType.VOLUME, "/data", source),)
-        return msgspec.structs.replace(launch, image=image, files=copies, mounts=mounts)
+        mounts = (MountSpec(MountType.VOLUME, "/data", source, uid=self.owner),)
+        checkout = Checkout(untracked={source: self.untracked})
+        return msgspec.structs.replace(
+            launch, image=image, files=copies, mounts=mounts, checkout=checkout
+        )
 
     async def output(self, files: dict[str, str], script: str, image: str = IMAGE) -> str:
         launch = self.launch(files, script, image)
@@ -112,6 +119,30 @@ async def test_copy_to_volume_can_replace_file_with_directory_and_directory_with
     assert await volume.output({"x": "1"}, "cat /data/x") == "1"
     assert await volume.output({"x/y": "2"}, "cat /data/x/y") == "2"
     assert await volume.output({"x": "3"}, "cat /data/x") == "3"
+
+
+async def test_untracked_file_survives_another_checkout_and_causes_no_conflict_later(
+    volume: Volume,
+) -> None:
+    first = {"settings": "1", "old": "1", "key": "1", "log": "1"}
+    volume.untracked = ("key", "log")
+    await volume.output(first, "echo -n task >/data/log")
+    volume.untracked = ()
+    assert await volume.output({"settings": "2"}, "cd /data; echo -n *") == "key log settings"
+    volume.untracked = ("key", "log")
+    assert await volume.output(first, "cd /data; cat *") == "1task11"
+
+
+async def test_new_owner_takes_over_what_is_roots_and_outlasts_a_checkout_without_owners(
+    volume: Volume,
+) -> None:
+    files = {"sub/file": "1", "theirs": "1"}
+    script = "cd /data; echo -n $(stat -c %u . sub sub/file theirs)"
+    await volume.output(files, "chown 5 /data/theirs")
+    volume.owner = 991
+    assert await volume.output(files, script) == "991 991 991 5"
+    volume.owner = None
+    assert await volume.output(files | {"sub/file": "2"}, script) == "991 991 991 5"
 
 
 def with_filled_copy(launch: Launch) -> tuple[Launch, str]:

@@ -67,7 +67,8 @@ def test_redeploying_applies_local_file_edits_and_keeps_files_written_by_the_tas
 
     write(site, {"html/edited": "second", "html/new/page": "second"})
     (site / "html" / "deleted").unlink()
-    deploy()
+    assert "would lose 1 file ('deleted')" in deploy(code=2)  # there is no Git repository
+    deploy("--yes")
     assert shell("cd /html; cat edited new/page upload sub/written; test ! -e deleted") == (
         "secondsecondtask\ntask\n"
     )

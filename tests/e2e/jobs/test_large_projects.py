@@ -7,6 +7,7 @@ import io
 import os
 import random
 import shutil
+import subprocess
 from pathlib import Path
 
 import docker
@@ -47,6 +48,10 @@ def plant(top: Path, seed: int) -> None:
     (top / "absolute").symlink_to(top / "tool")
 
 
+def git(project: Path, *arguments: str) -> None:
+    subprocess.run(["git", "-C", project, *arguments], check=True)
+
+
 def digests_in(*paths: Path) -> set[str]:
     files = [one for path in paths for one in (path, *path.rglob("*")) if one.is_file()]
     return {hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
@@ -62,6 +67,8 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     plant(project / "conf", 2)
     (project / "logo.png").write_bytes(b"\x89PNG\0first")
     (project / "places.mmdb").write_bytes(bytes(2_000_000))
+    git(project, "init", "-q")
+    git(project, "add", ".")
     cluster.form(1)
     wait_for("the engine answers", lambda: docker_ready(cluster))
 
@@ -105,7 +112,7 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     (project / "logo.png").write_bytes(b"\x89PNG\0second")
     (project / "conf/large.bin").write_bytes(bytes(6_000_000))
     (project / "conf/pages/2.html").unlink()
-    (project / "conf/empty").rmdir()
+    git(project, "add", ".")
     (project / "conf/pages/3.html").chmod(0o755)
     refusal = deploy(code=2)
     assert refusal.count("has changed both") == 1 and "conf/pages/1.html has changed" in refusal
@@ -113,7 +120,7 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     assert shell("cat /site/pages/0.html /conf/upload; tail -c 6 /logo.png") == "secondtask\nsecond"
     task = hashlib.sha256(b"task\n").hexdigest()
     assert digests_at("/conf") == digests_in(project / "conf") | {task}
-    shell("test ! -e /conf/empty; test -x /conf/pages/3.html")
+    shell("test ! -e /conf/pages/2.html; test -x /conf/pages/3.html")
     saved = f"large.app.0:/conf/pages/1.html.cube-saved-{task[:8]}"
     cluster.cube("cp", saved, str(tmp_path / "saved"))
     assert (tmp_path / "saved").read_text() == "task\n"
@@ -123,9 +130,13 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     assert digests_at("/conf") == digests_in(other / "conf") | {task}
 
     # A fresh clone lacks the files that Git ignores, and the volume may have their only copy.
+    git(project, "rm", "-qrf", "--cached", "conf")
+    deploy()
+    before_clone = digests_at("/conf")
     shutil.rmtree(project / "conf")
     write(project, {"conf/.htaccess": "tracked"})
-    assert "108 files would be deleted from volume large.conf" in deploy(code=2)
+    assert "volume large.conf keeps 108 files" in deploy()
+    assert digests_at("/conf") == before_clone | digests_in(project / "conf")
 
     cluster.cube("rm", "--purge", "--yes", "large")
     assert "cube-files" not in cluster.cube("image", "ls").stdout

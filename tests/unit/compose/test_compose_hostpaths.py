@@ -308,3 +308,27 @@ def test_empty_directory_with_a_mount_of_its_own_is_not_reported() -> None:
     there = LocalFiles({}, is_directory=True, empty_directories=("logs",))
     found = composed(web("./data:/data", "./data/logs:/logs"), mounted(data=there))
     assert not any("empty director" in note for note in found.notes)
+
+
+@pytest.mark.parametrize(
+    ("volume", "owners"),
+    [
+        ("./data:/data", [(991, 992), (991, 992), (None, 33), (None, None)]),
+        ("./data:/data:ro", [(None, None), (991, 992), (None, None), (None, None)]),
+    ],
+)
+def test_small_directory_keeps_the_owners_of_its_files(
+    volume: str, owners: list[tuple[int | None, int | None]]
+) -> None:
+    kept = {"": (991, 992), "a": (991, 992), "b": (None, 33)}
+    files = msgspec.structs.replace(directory(a=b"1", b=b"2", c=b"3"), kept_owners=kept)
+    mounts = composed(web(volume), mounted(data=files)).spec.groups["web"].mounts
+    assert [(mount.uid, mount.gid) for mount in mounts] == owners
+
+
+def test_small_directory_becomes_a_bundle_if_a_directory_in_it_has_another_owner() -> None:
+    bundle = Bundle("/srv/shop/data", Listing(()), b"{}")
+    files = msgspec.structs.replace(
+        directory(a=b"1"), odd_directories=("cache",), pack=lambda *_: bundle
+    )
+    assert len(composed(web("./data:/data"), mounted(data=files)).to_send) == 1

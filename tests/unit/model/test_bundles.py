@@ -16,7 +16,7 @@ from cube.drivers.docker.storage.edits import EditFinder
 from cube.model.errors import DriverFailed
 from cube.model.images.repository import Blob
 from cube.model.storage.bundles import Listing, encode_listing, parse_listing
-from cube.model.storage.copies import MANIFEST, encode_manifest, record_of
+from cube.model.storage.copies import MANIFEST, Record, encode_manifest, mark_of
 from cube.model.storage.surveys import roots_of
 
 EMPTY = hashlib.sha256(b"").hexdigest()
@@ -59,7 +59,9 @@ def test_listing_that_could_escape_or_fill_the_disk_or_read_other_blobs_is_rejec
 def listing_of(top: Path, files: dict[str, bytes]) -> Listing:
     for name, data in files.items():
         (top / name).write_bytes(data)
-    return sending.make_bundle(top, [(name, os.lstat(top / name)) for name in files], 0o755).listing
+    return sending.make_bundle(
+        top, [(name, os.lstat(top / name)) for name in files], 0o755, {}
+    ).listing
 
 
 def test_changed_file_changes_one_pack_and_reading_it_fetches_only_that(
@@ -116,8 +118,10 @@ def test_large_copy_is_unchanged_until_a_look_after_its_task_has_ended_finds_a_w
     files = {f"{n}": b"x" for n in range(1000)} | {"large": bytes(5 << 20), "\udcff": b""}
     listing_of(tmp_path, files)
     found = [(name, os.lstat(tmp_path / name)) for name in ("empty", "link", *files)]
-    entries = sending.make_bundle(tmp_path, found, 0o755).listing.entries
-    (tmp_path / MANIFEST).write_bytes(encode_manifest({e.name: record_of(e) for e in entries}))
+    entries = sending.make_bundle(tmp_path, found, 0o755, {}).listing.entries
+    (tmp_path / MANIFEST).write_bytes(
+        encode_manifest({e.name: Record(mark_of(e)) for e in entries})
+    )
     finder = EditFinder()
     assert finder.is_unchanged(str(tmp_path), {"task"})
     (tmp_path / "500").write_bytes(b"written")

@@ -36,12 +36,13 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
 from cube.model import commands, exposure, protection
+from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.levels import spec_for_level
+from cube.model.levels import CHECKOUT_LEVEL, spec_for_level
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
@@ -131,6 +132,7 @@ async def show_job(call: Call) -> Reply[JobView]:
     """Show a job."""
     job = find_job(call.state, call.path("job"))
     view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
+    view = msgspec.structs.replace(view, checkout=job.versions[-1].checkout or msgspec.UNSET)
     return call.json(view, headers={"ETag": f'"{job.version}"'})
 
 
@@ -141,7 +143,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     """
     expected = call.expected_version()
     format_, origin = _format(call), origin_of(call)
-    spec, data, notes, edited, project, unset, advice = await read_job(call)
+    spec, data, notes, edited, project, unset, advice, checkout = await read_job(call)
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
             "refused",
@@ -161,6 +163,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     if edited is not None:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
+        checkout = newest.checkout
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
     resolved, offered = await asyncio.gather(
@@ -179,6 +182,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         same_images=same,
         tags=resolved.digests,
         platforms=offered,
+        checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
     )
     with advising(advice):
         logins.check_job(call, spec)
@@ -214,7 +218,7 @@ def _format(call: Call) -> str:
 
 async def validate_job(call: Call) -> Reply[JobValid]:
     """Check a job without submitting it, and return it with every default filled in."""
-    spec, _, notes, _, _, unset, _ = await read_job(call)
+    spec, _, notes, _, _, unset, _, _ = await read_job(call)
     return call.json(
         JobValid(
             valid=True,
@@ -233,6 +237,7 @@ class _ReadJob(NamedTuple):
     project: str = ""  # Docker Compose's name for the project, if the job comes from a compose file
     unset: Mapping[str, str] = {}  # see JobPlanView.unset_variables
     advice: Advice = str  # rewrites advice to use the keys of the job's file format
+    checkout: Checkout | None = None
 
 
 class _Edited(NamedTuple):
@@ -320,8 +325,11 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         composed, left_out = yield_taken_sites(composed, refused_sites(call, composed.spec))
         spec, notes = composed.spec, (*composed.warnings, *left_out, *composed.remarks)
         project, assumed = composed.project, composed.assumed
+        checkout = composed.checkout
     else:
-        spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
+        tree = tree_of(data, toml_tree if kind == TOML else json_tree)
+        checkout = _take_checkout(tree) if kind == JSON else Checkout()
+        spec, notes = parse_tree(tree), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
     spec = spec_for_level(spec, state.level)
     advice = advice_for(spec, COMPOSE if project else _format(call))
@@ -339,7 +347,19 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         *images.warnings(state, spec),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
-    return _ReadJob(spec, data, (*notes, *map(advice, found)), None, project, unset, advice)
+    notes = (*notes, *map(advice, found))
+    return _ReadJob(spec, data, notes, None, project, unset, advice, within_limit(checkout))
+
+
+def _take_checkout(tree: object) -> Checkout:
+    """Remove the record that `cube run` adds to a converted compose file, and return it."""
+    try:
+        return msgspec.convert(
+            tree.pop(CHECKOUT_KEY, {}) if isinstance(tree, dict) else {}, Checkout
+        )
+    except msgspec.ValidationError:
+        hint = "remove it; only `cube run` needs it"
+        raise Problem("invalid", f"{CHECKOUT_KEY}: is malformed", hint=hint) from None
 
 
 async def _read_text(call: Call) -> bytes:

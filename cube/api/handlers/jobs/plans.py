@@ -27,6 +27,7 @@ from cube.compose.terms import Advice
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
+from cube.model.checkouts import Checkout, emptied_variables
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
@@ -67,7 +68,7 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited, project, unset, advice = await read_job(call)
+    spec, _, notes, edited, project, unset, advice, checkout = await read_job(call)
     # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
     if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
         spec = hidden
@@ -96,7 +97,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
-    replaced = _replacement(call, spec, advice) if edited is None else PreparedJob()
+    replaced = _replacement(call, spec, advice, checkout) if edited is None else PreparedJob()
     lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses)
     risks = await risks_of(call, state, spec, command)
 
@@ -127,11 +128,14 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
         mistyped=data.mistyped,
     )
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
-    found = _replacement(call, hidden_spec(read.spec) if call.is_viewer else read.spec, read.advice)
+    spec = hidden_spec(read.spec) if call.is_viewer else read.spec
+    found = _replacement(call, spec, read.advice, read.checkout)
     return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
 
 
-def _replacement(call: Call, spec: JobSpec, advice: Advice) -> PreparedJob:
+def _replacement(
+    call: Call, spec: JobSpec, advice: Advice, checkout: Checkout | None
+) -> PreparedJob:
     origin, job = origin_of(call), call.state.job_named(spec.name)
     inputs_changed = query.flag(call.query, "inputs_changed")
     if job is None:
@@ -141,7 +145,11 @@ def _replacement(call: Call, spec: JobSpec, advice: Advice) -> PreparedJob:
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
     origin = origin if "origin" in call.query else ""
     found = prepare(view, job.spec, spec, origin, anonymous, inputs_changed=inputs_changed)
-    return msgspec.structs.replace(found, losses=tuple(map(advice, found.losses)))
+    losses = tuple(map(advice, found.losses))
+    # A viewer's specs look alike even if their values differ.
+    if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
+        losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))
+    return msgspec.structs.replace(found, losses=losses)
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:

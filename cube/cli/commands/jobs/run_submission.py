@@ -55,6 +55,7 @@ class Submission(NamedTuple):
     is_built: bool = False
     project: str = ""
     to_send: tuple[BundleToSend, ...] = ()
+    deletions: tuple[str, ...] = ()  # see ReadJob
 
 
 def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
@@ -68,6 +69,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
         is_built=is_built,
         project=read.project,
         to_send=read.to_send,
+        deletions=read.deletions,
     )
 
 
@@ -114,7 +116,7 @@ def review(client: Client, new: Submission) -> Review:
 
         found = older_agents.prepare(client, tree, new.origin, inputs_changed=inputs_changed)
     job, mistaken = found.job, found.signs_of_other_job
-    local = tuple(overwritten(str(tree.get("name")), values))
+    local = (*overwritten(str(tree.get("name")), values), *new.deletions)
     # Even if there is no such job, a removed job with this name may have left volumes.
     if (values or new.to_send) and (spec := _spec_of(tree)):
         old = _spec_of(job.spec) if job else None
@@ -154,6 +156,7 @@ def _programs(tree: Mapping[str, object]) -> set[str]:
 
 def _tree(new: Submission) -> Mapping[str, object]:
     """Parse the submission into a mapping, which is empty if parsing fails."""
+    from cube.model.checkouts import CHECKOUT_KEY
     from cube.model.errors import BadConfig
     from cube.model.parsing.tree_text import json_tree, toml_tree
 
@@ -162,7 +165,8 @@ def _tree(new: Submission) -> Mapping[str, object]:
         tree = read(new.data)
     except BadConfig:
         return {}
-    return tree if isinstance(tree, dict) else {}
+    items = tree.items() if isinstance(tree, dict) else ()
+    return {key: value for key, value in items if key != CHECKOUT_KEY}
 
 
 def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:

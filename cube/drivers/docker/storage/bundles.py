@@ -233,11 +233,17 @@ class Bundles:
             marker = read_entry(client, scratch, f"{root}/{COMPLETE}", len(self._boot))
             if marker is None or marker.data != self._boot:
                 listing, read = open_bundle(source)
+                names = ("", *(entry.name for entry in listing.entries))
+                kept = dict(zip(names, listing.all_owners, strict=True))
                 if marker is None:
                     _check_room(engine_root, listing)
                 top = Entry("", EntryKind.DIRECTORY, listing.mode)
                 entries = listing.entries if listing.is_file else (top, *listing.entries, *points)
-                members = [Member.of(entry, owner, partial(read, entry)) for entry in entries]
+                owners = {name: bundles.resolve_owner(ids, owner) for name, ids in kept.items()}
+                members = [
+                    Member.of(entry, owners.get(entry.name, owner), partial(read, entry))
+                    for entry in entries
+                ]
                 members = [one._replace(name=f"{CONTENT}/{one.name}") for one in members]
                 boot = self._boot
                 last = Member(COMPLETE, tarfile.REGTYPE, 0o400, (0, 0), len(boot), lambda: [boot])

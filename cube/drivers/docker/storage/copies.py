@@ -23,11 +23,12 @@ from cube.drivers.docker.storage.files import DIRECTORY, stat_path
 from cube.drivers.docker.storage.scratch import read_entry, scratch_container
 from cube.drivers.docker.storage.tar_writing import Member, Pieces, archive_of
 from cube.drivers.task_files import Owner
+from cube.model.checkouts import Checkout, next_manifest
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch, LaunchCopy, LaunchFile
 from cube.model.storage import bundles
-from cube.model.storage.bundles import Entry, EntryKind, Listing
+from cube.model.storage.bundles import NO_OWNER, Entry, EntryKind, KeptOwner, Listing, resolve_owner
 from cube.model.storage.copies import (
     DIRECTORY_MARK,
     FILE_BYTES_MAX,
@@ -35,6 +36,7 @@ from cube.model.storage.copies import (
     MANIFEST_BYTES_MAX,
     SINGLE_FILE,
     CopyStep,
+    Record,
     backup_name,
     copy_step,
     digest_of,
@@ -44,11 +46,10 @@ from cube.model.storage.copies import (
     has_own_owner,
     inner_paths,
     is_file_volume,
-    mark_in,
     mark_of,
     name_in,
+    owner_text,
     parse_manifest,
-    record_of,
     volume_at,
 )
 from cube.model.storage.operations import Contents
@@ -73,10 +74,9 @@ class _Wanted(NamedTuple):
     """An entry that the job puts into a volume, with its record for the manifest."""
 
     entry: Entry
-    record: str
-    owner: Owner
-    read: Callable[[], Iterable[bytes]]
-    is_bundled: bool = False
+    record: Record
+    owner: KeptOwner
+    read: Callable[[], Iterable[bytes]] = tuple
 
 
 def copy_files(
@@ -104,13 +104,13 @@ def copy_files(
         volume = _Volume(client, node_labels, lane or launch.node_id, image, mount, copy, owner)
         if has_own_owner(mount):
             volume.set_owner()
-        wanted = [_stored_file(mount, file, owner) for file in by_volume.get(mount, ())]
+        wanted = [_stored_file(mount, file) for file in by_volume.get(mount, ())]
         if mount in bundled:
             assert open_bundle is not None
             bundle = open_bundle(bundled[mount].source)
-            volume.update([*_bundled(mount, bundle, owner), *wanted], bundle.listing.mode)
+            volume.update([*_bundled(mount, bundle), *wanted], launch.checkout, bundle.listing)
         elif wanted:
-            volume.update(wanted)
+            volume.update([*_directories(mount, wanted), *wanted], launch.checkout)
         if inner := inner_paths(mount, launch.mounts):
             volume.add_mount_points(inner)
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
@@ -118,25 +118,35 @@ def copy_files(
     return msgspec.structs.replace(launch, mounts=tuple(mounts), files=files)
 
 
-def _stored_file(volume: MountSpec, file: LaunchFile, owner: Owner) -> _Wanted:
+def _stored_file(volume: MountSpec, file: LaunchFile) -> _Wanted:
     digest = digest_of(file.data)
     entry = Entry(name_in(volume, file.target), EntryKind.FILE, file.mode, len(file.data), digest)
-    uid = owner[0] if file.uid is None else file.uid
-    gid = owner[1] if file.gid is None else file.gid
-    return _Wanted(entry, digest, (uid, gid), lambda: [file.data])
+    owner = file.uid, file.gid
+    return _Wanted(entry, Record(digest, owner=owner_text(owner)), owner, lambda: [file.data])
 
 
-def _bundled(volume: MountSpec, bundle: OpenBundle, owner: Owner) -> Iterator[_Wanted]:
+def _directories(volume: MountSpec, files: Iterable[_Wanted]) -> Iterator[_Wanted]:
+    """Yield the directories above the files, if the volume has an owner to pass on to them."""
+    owner = volume.uid, volume.gid
+    names = {parent for file in files for parent in parents_of(file.entry.name)}
+    for name in sorted(names) if owner != NO_OWNER else ():
+        entry = Entry(name, EntryKind.DIRECTORY, volume.mode or 0o755)
+        yield _Wanted(entry, Record(DIRECTORY_MARK, owner=owner_text(owner)), owner)
+
+
+def _bundled(volume: MountSpec, bundle: OpenBundle) -> Iterator[_Wanted]:
     # A link in a single-file volume would expose the host. See FILE_VOLUME_SUFFIX.
     if bundle.listing.is_file != is_file_volume(volume):
         message = f"cannot populate volume {volume.source}: file and directory types do not match"
         raise DriverFailed("not_allowed", message, transient=False)
     named = entries_in(volume, volume.target, bundle.listing)
-    for entry, original in zip(named, bundle.listing.entries, strict=True):
+    owners = bundle.listing.all_owners[1:]
+    for entry, original, owner in zip(named, bundle.listing.entries, owners, strict=True):
         if entry.name != MANIFEST:
             writable = msgspec.structs.replace(entry, mode=entry.mode | 0o200)
             read = functools.partial(bundle.read, original)
-            yield _Wanted(writable, record_of(entry), owner, read, is_bundled=True)
+            mode = f"{entry.mode:o}" if entry.kind is EntryKind.FILE else ""
+            yield _Wanted(writable, Record(mark_of(entry), mode, owner_text(owner)), owner, read)
 
 
 class _Session:
@@ -184,7 +194,7 @@ class _Session:
 
 @dataclass
 class _Volume:
-    """One volume of a task. New files and directories are owned by `owner`."""
+    """One volume of a task. New entries belong to `owner`, unless they have their own."""
 
     client: Client
     node_labels: NodeLabels
@@ -230,68 +240,72 @@ class _Volume:
             if members:
                 session.write(members.values())
 
-    def update(self, files: Sequence[_Wanted], top_mode: int = 0) -> None:
-        """Synchronize the volume with these files. A new volume gets `top_mode`, if it is set."""
-        records = {file.entry.name: file.record for file in files}
-        has_bundle = bool(top_mode)
-        bytes_max = bundles.BYTES_MAX if has_bundle else FILE_BYTES_MAX
+    def update(
+        self, files: Sequence[_Wanted], checkout: Checkout, bundle: Listing | None = None
+    ) -> None:
+        """Synchronize the volume with these files. A new volume gets the bundle's mode and owner."""
+        wanted = {file.entry.name: file.record for file in files}
+        bytes_max = bundles.BYTES_MAX if bundle else FILE_BYTES_MAX
+        top_owner = bundle.all_owners[0] if bundle else (self.mount.uid, self.mount.gid)
         with self._session() as session:
             path = f"{self.mount_point}/{MANIFEST}"
             manifest = read_entry(self.client, session.id, path, MANIFEST_BYTES_MAX)
             base = parse_manifest(None if manifest is None else manifest.data)
+            if manifest is not None and top_owner != NO_OWNER:
+                self._hand_over(session, resolve_owner(top_owner, self.owner))
+            records, dropped = next_manifest(base, wanted, checkout, self.mount.source)
             if base == records:
                 return
-            obsolete = self._obsolete(session, base, records)
+            obsolete = self._unchanged(session, base, dropped)
         # Delete first, because a directory may replace a file.
-        self._delete(["rm", "-f"], [name for name in obsolete if base[name] != DIRECTORY_MARK])
-        self._delete(["rmdir"], [name for name in obsolete if base[name] == DIRECTORY_MARK])
+        self._delete(["rm", "-f"], [name for name in obsolete if base[name].mark != DIRECTORY_MARK])
+        self._delete(["rmdir"], [name for name in obsolete if base[name].mark == DIRECTORY_MARK])
         with self._session() as session:
             members: list[Member] = []
-            if manifest is None and (top_mode or self.owner != (0, 0)):
-                mode = top_mode | 0o700 if top_mode else session.mode("")
-                members.append(Member("", tarfile.DIRTYPE, mode, self.owner))
+            owner = resolve_owner(top_owner, self.owner)
+            if manifest is None and (bundle or owner != (0, 0) or top_owner != NO_OWNER):
+                mode = bundle.mode | 0o700 if bundle else session.mode("")
+                members.append(Member("", tarfile.DIRTYPE, mode, owner))
             # A file is still there if the image has no `rm`, so empty it instead.
             members += [
                 Member(name, tarfile.REGTYPE, 0o644, self.owner)
-                for name in (self._obsolete(session, base, records) if obsolete else ())
-                if base[name] != DIRECTORY_MARK
+                for name in (self._unchanged(session, base, dropped) if obsolete else ())
+                if base[name].mark != DIRECTORY_MARK
             ]
-            changed = [file for file in files if base.get(file.entry.name) != file.record]
+            changed = [file for file in files if not file.record.is_like(base.get(file.entry.name))]
             present = session.survey([file.entry.name for file in changed], bytes_max)
             for file in changed:
                 name = file.entry.name
-                steps = self._copy(file, base.get(name), present)
+                steps = self._copy(file, base.get(name, Record("")), present)
                 if steps is None:
                     log.warning("copy_skipped volume=%s file=%r", self.mount.source, name)
                     # Keep the old record, so that the copy is retried the next time the task starts.
-                    records[name] = base.get(name, "")
+                    records[name] = base.get(name, Record(""))
                 members += steps or ()
             data = encode_manifest(records)
             last = Member(MANIFEST, tarfile.REGTYPE, 0o600, (0, 0), len(data), lambda: [data])
             session.write([*members, last])
 
-    def _obsolete(
-        self, session: _Session, base: Mapping[str, str], records: Mapping[str, str]
+    def _hand_over(self, session: _Session, owner: Owner) -> None:
+        """Give the top directory of a volume that is in use to `owner`, if it is still root's."""
+        root = read_entry(self.client, session.id, self.mount_point, 0)
+        if root and root.header.isdir() and not root.header.uid and owner != (0, root.header.gid):
+            session.write([Member("", tarfile.DIRTYPE, root.header.mode, owner)])
+
+    def _unchanged(
+        self, session: _Session, base: Mapping[str, Record], dropped: set[str]
     ) -> list[str]:
-        """Return the entries that the job has dropped and no task has changed, innermost first."""
+        """Return the dropped entries that no task has changed, innermost first."""
         # Never run the image's programs on a single-file volume. See FILE_VOLUME_SUFFIX.
         if is_file_volume(self.mount):
             return []
-        dropped = {
-            name
-            for name, record in base.items()
-            if name not in records
-            or (record == DIRECTORY_MARK) != (records[name] == DIRECTORY_MARK)
-        }
         present = session.survey(dropped, bundles.BYTES_MAX)
         unchanged = (
-            one for one in dropped & present.keys() if present[one].mark == mark_in(base[one])
+            name for name in dropped & present.keys() if present[name].mark == base[name].mark != ""
         )
         return sorted(unchanged, reverse=True)
 
-    def _copy(
-        self, file: _Wanted, base: str | None, found: dict[str, Present]
-    ) -> list[Member] | None:
+    def _copy(self, file: _Wanted, base: Record, found: dict[str, Present]) -> list[Member] | None:
         """Return the members that write one entry, and add new directories to `found`.
 
         Return None if something is in the way that cannot be backed up.
@@ -304,15 +318,23 @@ class _Volume:
             elif found[parent].mark != DIRECTORY_MARK:
                 return None
         present, mark = found.get(name), mark_of(entry)
-        written = Member.of(entry, file.owner, file.read)
+        written = Member.of(entry, resolve_owner(file.owner, self.owner), file.read)
+        # An entry that a task's user has got stays with that user, who may need to write to it.
+        has_new_owner = (
+            present is not None
+            and file.record.owner not in ("", base.owner)
+            and (not present.owner[0] or owner_text(present.owner) == base.owner)
+        )
         if mark == DIRECTORY_MARK:
             if present is None:
                 found[name] = Present(mark)
                 return [*members, written]
-            return [] if present.mark == mark else None
+            if present.mark != mark:
+                return None
+            return [written._replace(mode=present.mode)] if has_new_owner else []
         if present is None or (present.mark == DIRECTORY_MARK and not present.has_children):
             return [*members, written]
-        step = copy_step(mark_in(base), present.mark, mark)
+        step = copy_step(base.mark or None, present.mark, mark)
         is_blocked = present.mark in ("", DIRECTORY_MARK) or (
             present.is_link and step is CopyStep.CONFLICT
         )
@@ -324,17 +346,15 @@ class _Volume:
             # Make the backup readable only by root. Otherwise a web server would serve the source
             # of wp-config.php.cube-saved-….
             members.append(Member(backup, tarfile.LNKTYPE, 0o600, (0, 0), target=name))
-        has_new_mode = file.is_bundled and (base or "").partition(":")[2] not in (
-            "",
-            file.record.partition(":")[2],
-        )
-        if step is CopyStep.KEEP and not (has_new_mode and present.mark == mark):
+        has_new_mode = bool(file.record.mode) and base.mode not in ("", file.record.mode)
+        if step is CopyStep.KEEP and not ((has_new_mode or has_new_owner) and present.mark == mark):
             return []
+        owner = written.owner if has_new_owner else present.owner
         if has_new_mode or present.is_link:
-            return [*members, written._replace(owner=present.owner)]
+            return [*members, written._replace(owner=owner)]
         # Keep the owner and mode that the task gave the file, as an in-place edit would.
         mode = present.mode | (entry.mode & 0o111)
-        return [*members, written._replace(mode=mode, owner=present.owner)]
+        return [*members, written._replace(mode=mode, owner=owner)]
 
     def _delete(self, program: Sequence[str], names: Sequence[str]) -> None:
         """Delete entries with the image's own program, because the engine's API cannot."""

@@ -21,10 +21,10 @@ import docker.errors
 from cube.drivers.docker.engine.engine import Client
 from cube.model.storage.copies import (
     DIRECTORY_MARK,
+    KEPT,
     MANIFEST,
     MANIFEST_BYTES_MAX,
     link_mark,
-    mark_in,
     parse_manifest,
 )
 
@@ -93,7 +93,12 @@ class EditFinder:
         if known is None or known.manifest != stamp:
             with _open(f"{top}/{MANIFEST}", None) as file:
                 records = parse_manifest(file.read(MANIFEST_BYTES_MAX))
-            marks = {name: mark_in(one) for name, one in records.items() if one != DIRECTORY_MARK}
+            # A new copy would lack the kept files, so they count as changes.
+            marks = {
+                name: None if record.status == KEPT else record.mark
+                for name, record in records.items()
+                if record.mark != DIRECTORY_MARK
+            }
             known = self._known[top] = _Known(stamp, marks, len(records))
         return known
 

@@ -219,3 +219,21 @@ async def test_notices_about_a_rollback_of_a_compose_job_use_its_keys() -> None:
     [notice] = changed["warnings"]
     assert notice.startswith("services.web.ports: ")
     assert [text for one in versions["items"] for text in one["exposes"]] == [notice]
+
+
+async def test_checkout_is_recorded_without_a_new_version_and_survives_an_edit() -> None:
+    file = "{name: shop, services: {db: {image: postgres, environment: {PASSWORD: $PW}}}}"
+    async with served() as api:
+        await post_project(api, "/v1/jobs", 201, compose=file, variables={"PW": "hunter2"})
+        spec = (await api.get("/v1/jobs/shop"))["spec"]
+        checkout = {"variables": ["PW"], "untracked": {"shop.data": ["key"]}}
+        async with api.client.post("/v1/jobs", json=spec | {"checkout": checkout}) as response:
+            assert (await read(response, 200))["changed"] is False
+        async with api.client.post("/v1/jobs?edit=1", json=spec | {"priority": 7}) as response:
+            assert (await read(response, 200))["version"] == 2
+        assert (await api.get("/v1/jobs/shop"))["checkout"]["untracked"] == checkout["untracked"]
+        async with api.client.post("/v1/jobs", json=spec | {"checkout": 1}) as response:
+            await read(response, 422)
+        for path in ("/v1/jobs/prepare", "/v1/jobs/plan"):
+            found = await post_project(api, path, 200, compose=file)
+            assert "PW is not set, so the job would lose values that it has now" in found["losses"]

@@ -11,6 +11,7 @@ import pytest
 from cube.cli.files.mounted_files import ENTRIES_MAX, files_at
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.surroundings import Bundle, LocalFiles
+from cube.model.storage.bundles import encode_listing
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
 
@@ -67,6 +68,40 @@ def test_empty_directories_below_a_mounted_directory_are_listed(tmp_path: Path) 
     found = files_at(tmp_path)
     assert found is not None
     assert found.empty_directories == ("cache/pages",)
+
+
+@pytest.mark.parametrize(
+    ("is_own_user", "is_own_group", "with_sudo"),
+    [(True, True, False), (True, False, False), (False, True, False), (True, True, True)],
+)
+def test_owners_are_kept_unless_they_are_the_user_who_deploys(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_own_user: bool,
+    is_own_group: bool,
+    with_sudo: bool,
+) -> None:
+    (tmp_path / "file").touch()
+    if not os.geteuid():
+        for path in (tmp_path, tmp_path / "file"):
+            os.chown(path, 991, 992)
+    info = tmp_path.stat()
+    uid = info.st_uid if is_own_user else 4321
+    gid = info.st_gid if is_own_group else 4321
+    monkeypatch.setenv("SUDO_UID", str(info.st_uid))  # ignored unless the user is root
+    monkeypatch.setenv("SUDO_GID", str(info.st_gid))
+    monkeypatch.setattr(os, "geteuid", lambda: 0 if with_sudo else uid)
+    monkeypatch.setattr(os, "getegid", lambda: 0 if with_sudo else gid)
+    owner = (
+        None if is_own_user else info.st_uid,
+        None if is_own_user and is_own_group else info.st_gid,
+    )
+    found, bundle = files_at(tmp_path), packed(tmp_path)
+    assert found is not None and isinstance(bundle, Bundle)
+    assert [found.kept_owners.get(name, (None, None)) for name in ("", "file")] == [owner] * 2
+    assert bundle.listing.all_owners == (owner, owner)
+    # Without other owners, a bundle has the same digest as in 0.4.0.
+    assert (b"owners" in encode_listing(bundle.listing)) == (owner != (None, None))
 
 
 @pytest.mark.parametrize(
