@@ -81,9 +81,7 @@ def read_dotenv(
         name, position = match[1], match.end()
         if match[2] is None:
             variables_read[name] = known.get(name)
-            uses.passed(name, known.get(name))
-            if name not in known:
-                uses.assumed.setdefault(name, f"{location} is omitted")
+            uses.passed(name, known.get(name), f"{location} is omitted")
             continue
         quote = text[position : position + 1]
         if is_raw:

@@ -62,14 +62,11 @@ def _common_keys(hook: ComposeSection) -> dict[str, object]:
     variables = hook.reading.inputs.variables or {}
     env = {}
     for name, value in (hook.pairs("environment") or {}).items():
+        text = variables.get(name) if value is None else value
         if value is None:
-            hook.reading.uses.passed(name, variables.get(name))
-        if value is not None or name in variables:
-            env[name] = variables[name] if value is None else value
-        else:
-            hook.reading.uses.assumed.setdefault(
-                name, f"it is omitted from {hook.at('environment')}"
-            )
+            hook.reading.uses.passed(name, text, f"it is omitted from {hook.at('environment')}")
+        if text is not None:
+            env[name] = text
     keys = {
         "command": hook.argv("command"),
         "user": hook.text("user"),

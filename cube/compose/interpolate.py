@@ -44,10 +44,12 @@ class VariableUses:
         self.with_value: set[str] = set()
         self.unset: set[str] = set()  # those that nothing replaces
 
-    def passed(self, name: str, value: str | None) -> None:
-        """Record a use that has no default. `value` is None if the variable is not set."""
+    def passed(self, name: str, value: str | None, effect: str = "") -> None:
+        """Record a use without a default. If `value` is None, `effect` says what happens instead."""
         if value is None:
             self.unset.add(name)
+            if effect:
+                self.assumed.setdefault(name, effect)
         elif value:
             self.with_value.add(name)
 
@@ -193,8 +195,7 @@ class Interpolation:
             )
         if name not in self._variables:
             self.unset.setdefault(name, []).append(path)
-            self._uses.assumed.setdefault(name, f"an empty string is used in {path}")
-        self._uses.passed(name, self._variables.get(name))
+        self._uses.passed(name, self._variables.get(name), f"an empty string is used in {path}")
         return self._use(name, self._variables.get(name, ""))
 
     def _use(self, name: str, value: str) -> str:

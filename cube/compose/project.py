@@ -189,11 +189,15 @@ def parse_project(
         uses.assumed | reading.uses.assumed,
         tuple(reading.to_send.values()),
         bool(reading.copied_for_each),
-        Checkout(
-            variables=tuple(sorted(uses.with_value | reading.uses.with_value)),
-            unset=tuple(sorted(uses.unset | reading.uses.unset)),
-        ),
+        _checkout(uses, reading.uses),
         reading.volumes,
+    )
+
+
+def _checkout(in_dotenv: VariableUses, in_files: VariableUses) -> Checkout:
+    return Checkout(
+        variables=tuple(sorted(in_dotenv.with_value | in_files.with_value)),
+        unset=tuple(sorted(in_dotenv.unset | in_files.unset)),
     )
 
 

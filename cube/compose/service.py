@@ -165,8 +165,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             reading.uses.passed(name, env[name])
         else:
             env.pop(name, None)
-            reading.uses.passed(name, None)
-            reading.uses.assumed.setdefault(name, f"{origins[name]} is omitted")
+            reading.uses.passed(name, None, f"{origins[name]} is omitted")
     for name, text in env.items():
         reading.put(("groups", group.name, "env", name), text, origins[name])
 

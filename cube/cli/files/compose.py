@@ -39,8 +39,6 @@ def read_compose(
     Paths in all files are relative to the first file's directory. With `client`, the job is adapted
     to the application that owns it. Raise CommandError if the files are invalid.
     """
-    from cube.cli.files.checkouts import is_supported
-    from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed
     from cube.compose.surroundings import ProjectInputs
@@ -86,9 +84,7 @@ def read_compose(
                 files[path], modes[path] = _read(gate, directory, path)
             for path in parsed.mounted:
                 gate.check(directory / path)
-                found = mounted[path] = files_at(directory / path)
-                if found and found.kept_owners and client and not is_supported(client):
-                    mounted[path] = replace(found, kept_owners={}, odd_directories=())
+                mounted[path] = _mounted_files(directory / path, client)
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
         names = ", ".join(str(file) for file, _ in named)
@@ -96,6 +92,17 @@ def read_compose(
         pages = {X_CUBE_HINT if "x-cube" in error.path else HINT for error in bad.errors}
         raise CommandError(USAGE, what, problems, "\n".join(sorted(pages))) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def _mounted_files(path: Path, client: Client | None) -> LocalFiles | None:
+    """Read a mounted path, without its owners if a node is too old to keep them."""
+    from cube.cli.files.checkouts import is_supported
+    from cube.cli.files.mounted_files import files_at
+
+    found = files_at(path)
+    if found and found.kept_owners and client and not is_supported(client):
+        return replace(found, kept_owners={}, odd_directories=())
+    return found
 
 
 def _print_notes(composed: Composed, *, is_complete: bool) -> None:

@@ -84,13 +84,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         learned = msgspec.structs.replace(job.versions[-1], platforms=wanted.platforms)
         job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
         draft.put_job(job, "platforms_found")  # the event wakes the scheduler
-    if _is_same(wanted, job.versions[-1]) and body.checkout not in (
-        None,
-        job.versions[-1].checkout,
-    ):
-        learned = msgspec.structs.replace(job.versions[-1], checkout=body.checkout)
-        job = msgspec.structs.replace(job, versions=(*job.versions[:-1], learned))
-        draft.put_job(job, "")
+    job = _with_new_checkout(draft, job, wanted)
     if _is_same(wanted, job.versions[-1]) and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
     if job.spec.type is not body.spec.type:
@@ -100,6 +94,16 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
             f"{body.spec.type}",
         )
     return _new_version(draft, job, wanted, "submitted", may_restore_groups=body.may_restore_groups)
+
+
+def _with_new_checkout(draft: Draft, job: Job, wanted: JobVersion) -> Job:
+    """Record the checkout in the newest version if nothing else has changed, and return the job."""
+    newest = job.versions[-1]
+    if wanted.checkout not in (None, newest.checkout) and _is_same(wanted, newest):
+        newest = msgspec.structs.replace(newest, checkout=wanted.checkout)
+        job = msgspec.structs.replace(job, versions=(*job.versions[:-1], newest))
+        draft.put_job(job, "")
+    return job
 
 
 def _is_same(entry: JobVersion, other: JobVersion) -> bool:

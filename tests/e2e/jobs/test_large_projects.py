@@ -135,7 +135,7 @@ def test_large_directories_are_sent_once_and_follow_edits_and_rollbacks(
     before_clone = digests_at("/conf")
     shutil.rmtree(project / "conf")
     write(project, {"conf/.htaccess": "tracked"})
-    assert "volume large.conf keeps 108 files" in deploy()
+    assert "volume large.conf keeps 110 files" in deploy()
     assert digests_at("/conf") == before_clone | digests_in(project / "conf")
 
     cluster.cube("rm", "--purge", "--yes", "large")

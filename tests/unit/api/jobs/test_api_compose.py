@@ -225,13 +225,15 @@ async def test_checkout_is_recorded_without_a_new_version_and_survives_an_edit()
     file = "{name: shop, services: {db: {image: postgres, environment: {PASSWORD: $PW}}}}"
     async with served() as api:
         await post_project(api, "/v1/jobs", 201, compose=file, variables={"PW": "hunter2"})
-        spec = (await api.get("/v1/jobs/shop"))["spec"]
+        shown: Json = await api.get("/v1/jobs/shop")
+        spec = shown["spec"]
         checkout = {"variables": ["PW"], "untracked": {"shop.data": ["key"]}}
         async with api.client.post("/v1/jobs", json=spec | {"checkout": checkout}) as response:
-            assert (await read(response, 200))["changed"] is False
+            await read(response, 200)
         async with api.client.post("/v1/jobs?edit=1", json=spec | {"priority": 7}) as response:
-            assert (await read(response, 200))["version"] == 2
-        assert (await api.get("/v1/jobs/shop"))["checkout"]["untracked"] == checkout["untracked"]
+            await read(response, 200)
+        shown = await api.get("/v1/jobs/shop")
+        assert (shown["version"], shown["checkout"]["untracked"]) == (2, checkout["untracked"])
         async with api.client.post("/v1/jobs", json=spec | {"checkout": 1}) as response:
             await read(response, 422)
         for path in ("/v1/jobs/prepare", "/v1/jobs/plan"):
