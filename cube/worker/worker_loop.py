@@ -598,7 +598,10 @@ class WorkerLoop:
         launch = with_app_limits(instruction.launch, state.apps)
         if task := state.tasks.get(launch.task_id):
             launch = msgspec.structs.replace(
-                launch, resumes=resumed_by(state, task), follows=preceded_by(state, task)
+                launch,
+                resumes=resumed_by(state, task),
+                follows=preceded_by(state, task),
+                checkout=state.checkout_of(task),
             )
         if self._volumes is not None:
             launch = await self._volumes.before_launch(launch, is_start=True)
