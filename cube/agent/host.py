@@ -65,6 +65,7 @@ class NodeHost:
             keys=base.trust.key_facts(),
             mesh=self._networking.facts(),
             floating=self._networking.floating.report,
+            sites=self._networking.traffic.reports,
             images_full=self._images.blobs.full,
             raft_name=base.records.now.raft_name,
         )

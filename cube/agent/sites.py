@@ -45,6 +45,7 @@ class NodeSites:
             spool=CaddySpool(base.data_dir),
             store=RequestFiles(base.data_dir),
             clock=base.clock,
+            on_reports=base.facts_changed.set,
         )
         self.loop = SiteLoop(
             node_id=base.node_id,

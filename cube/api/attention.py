@@ -48,6 +48,7 @@ from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.failing_sites import failing_site_findings
 from cube.sites.core.floating_status import address_findings
 from cube.sites.core.record_status import has_troubled_name, record_findings
 
@@ -92,6 +93,7 @@ def findings(
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
         *site_findings(state),
+        *failing_site_findings(state),
         *record_findings(state),
         *address_findings(state),
         *_of_standbys(state, now_ms),

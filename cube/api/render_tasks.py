@@ -9,6 +9,7 @@ import msgspec
 
 from cube.api.render import rfc3339
 from cube.api.slots import Unplaced
+from cube.model.closed_ports import PORT_CLOSED
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
@@ -60,7 +61,7 @@ def task_view(
         node_name=None if node is None else node.name,
         state=task.state.value,
         desired=task.desired.value,
-        health=None if task.health is Health.NONE else task.health.value,
+        health=None if task.shown_health is Health.NONE else task.shown_health.value,
         driver=task.driver,
         image=(group.image or None) if group is not None else None,
         image_digest=task.image_digest or None,
@@ -80,7 +81,7 @@ def task_view(
         exit_code=task.exit_code,
         oom_killed=task.oom_killed,
         oom_kills=task.oom_kills if task.state is TaskState.RUNNING else 0,
-        reason=task.reason,
+        reason=PORT_CLOSED if task.closed_port and task.state is TaskState.RUNNING else task.reason,
         message=_message(task, group),
         created_at=rfc3339(task.created_at_ms),
         started_at=rfc3339(task.started_at_ms),
@@ -92,7 +93,7 @@ def task_view(
 
 
 def _message(task: Task, group: GroupSpec | None) -> str:
-    message = reworded(task.message)
+    message = reworded(task.shown_message)
     if not task.oom_kills or task.state is not TaskState.RUNNING:
         return message
     kills = describe_oom_kills(task.oom_kills, 0 if group is None else group.memory_max_bytes)

@@ -192,8 +192,9 @@ class JobGaps:
             return None if job.parent else (FindingCode.TASKS_FAILING, why)
         if any(task.serving for task in tasks):
             return None
-        message = reworded(newest.message)
-        if newest.live and newest.health is Health.UNHEALTHY:
+        message = reworded(newest.shown_message)
+        is_misdirected = newest.is_up and newest.closed_port and newest.closed_port.address
+        if newest.live and (newest.shown_health is Health.UNHEALTHY or is_misdirected):
             return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
         where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"
         if newest.state is TaskState.RUNNING:

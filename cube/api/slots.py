@@ -480,7 +480,7 @@ def _is_troubled(newest: Task) -> bool:
     return (
         newest.attempt > 1
         or newest.reschedules > 0
-        or newest.health is Health.UNHEALTHY
+        or newest.shown_health is Health.UNHEALTHY
         or newest.state in (TaskState.FAILED, TaskState.REJECTED, TaskState.LOST)
     )
 

@@ -14,12 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from cube.drivers.listeners import descriptors
-from cube.ports.traffic import Connection, Traffic
+from cube.ports.traffic import Connection, Listener, Traffic
 
 SOCKETS_MAX = 20_000  # reading more would keep the agent busy
 _CLONE_NEWNET = 0x40000000
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP, _ERROR, _DONE, _INFO = 4, 20, 0x301, 2, 3, 2
+_V6ONLY = 11  # INET_DIAG_SKV6ONLY
 _LISTEN = 10
+_ENGINE_RESOLVER = "127.0.0.11"  # Docker listens there in every container
 # ESTABLISHED, FIN_WAIT1, CLOSE_WAIT and LAST_ACK: the states in which a reply may be unfinished
 _STATES = sum(1 << state for state in (1, 4, 8, 9, _LISTEN))
 _HEADER = struct.Struct("=IHH8x")  # nlmsghdr
@@ -32,6 +34,7 @@ class _Socket(NamedTuple):
     port: bytes
     address: ipaddress.IPv4Address | ipaddress.IPv6Address  # a listener's own, or else the peer's
     inode: int
+    is_ipv6_only: bool
     unread_bytes: int
     sent_ms: int
     received_ms: int
@@ -54,12 +57,32 @@ class ProcessMeter:
         except (OSError, struct.error):  # the agent is not root, or the kernel is too old
             return None
 
-    def _read(self) -> Traffic:
+    async def listeners(self) -> tuple[Listener, ...] | None:
+        try:
+            return await asyncio.to_thread(self._read_listeners) if self._pid else None
+        except (OSError, struct.error):
+            return None
+
+    def _list(self, states: int) -> tuple[list[_Socket], bool]:
+        """Return the sockets in the task's network, and whether that network is the host's."""
         with open(f"/proc/{self._pid}/ns/net", "rb") as namespace:
             is_shared = os.path.samestat(os.fstat(namespace.fileno()), os.stat("/proc/self/ns/net"))
             # use a throwaway thread, because the thread stays in the namespace
             with ThreadPoolExecutor(1) as pool:
-                found = pool.submit(_sockets, None if is_shared else namespace.fileno()).result()
+                found = pool.submit(_sockets, None if is_shared else namespace.fileno(), states)
+                return found.result(), is_shared
+
+    def _read_listeners(self) -> tuple[Listener, ...]:
+        found, is_shared = self._list(1 << _LISTEN)
+        own = self._ports_among(found) if is_shared else {entry.port for entry in found}
+        return tuple(
+            Listener(str(entry.address), int.from_bytes(entry.port, "big"), entry.is_ipv6_only)
+            for entry in found
+            if entry.port in own and str(entry.address) != _ENGINE_RESOLVER
+        )
+
+    def _read(self) -> Traffic:
+        found, is_shared = self._list(_STATES)
         if is_shared:
             ports = self._ports_among(found)
         else:  # this leaves out health checks, and the engine's resolver
@@ -123,13 +146,13 @@ def enter_network(namespace: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _sockets(namespace: int | None) -> list[_Socket]:
+def _sockets(namespace: int | None, states: int) -> list[_Socket]:
     if namespace is not None:
         enter_network(namespace)
     found: list[_Socket] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         for family in (socket.AF_INET, socket.AF_INET6):
-            request = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, _INFO, _STATES)
+            request = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, _INFO, states)
             kernel.send(
                 _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP) + request
             )
@@ -160,10 +183,12 @@ def _parse(message: bytes) -> _Socket:
     address = ipaddress.ip_address(packed[:4] if family == socket.AF_INET else packed)
     address = getattr(address, "ipv4_mapped", None) or address
     at = _MESSAGE.size
+    is_ipv6_only = False
     while (attribute := struct.unpack_from("=HH", message, at))[1] != _INFO:
+        is_ipv6_only |= attribute[1] == _V6ONLY and message[at + 4] == 1
         at += _aligned(attribute[0])
     info = _TCP_INFO.unpack_from(message, at + 4)
-    return _Socket(state == _LISTEN, port, address, inode, unread_bytes, *info)
+    return _Socket(state == _LISTEN, port, address, inode, is_ipv6_only, unread_bytes, *info)
 
 
 def _aligned(length: int) -> int:

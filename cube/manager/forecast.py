@@ -152,7 +152,7 @@ def _is_failing(task: Task) -> bool:
     """Return True if the task or its predecessor has failed, or something holds up its start."""
     is_held_up = task.state in (TaskState.PREPARING, TaskState.STARTING) and bool(task.reason)
     has_failed = task.state in FAILED_STATES or task.attempt > 1 or task.reschedules > 0
-    return is_held_up or has_failed or task.health is Health.UNHEALTHY
+    return is_held_up or has_failed or task.shown_health is Health.UNHEALTHY
 
 
 def _job_view(job: Job, groups: Collection[GroupForecastView]) -> JobForecastView:

@@ -339,7 +339,7 @@ def _report_of(task: Task) -> c.TaskReport | None:
         or task.state in _STARTING_STATES
         # the lost task's node is reachable, so the task is still running
         or task.state is TaskState.LOST
-        or (task.state is TaskState.RUNNING and task.health is Health.UNKNOWN)
+        or (task.state is TaskState.RUNNING and task.shown_health is Health.UNKNOWN)
     ):
         return c.TaskReport(task.id, task.attempt, TaskState.RUNNING, Health.HEALTHY, task.handle)
     return None

@@ -37,6 +37,7 @@ from cube.model.network.floating import NO_LEASE, AddressLease, AddressReport
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Lookup
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
+from cube.model.network.site_reports import SiteReport
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.parsing.addresses import with_host
@@ -131,6 +132,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     local: str = ""  # the host's own address if it is behind NAT; read it through `local_host`
     public: str = ""  # the value of --public; read it through `public_host`
     floating: AddressReport | None = None  # None while there is no floating address
+    sites: tuple[SiteReport, ...] = ()  # only those that fail on some node
 
     @property
     def local_host(self) -> str:

@@ -24,6 +24,7 @@ class FindingCode(enum.StrEnum):
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is its id, and `number` 1 if lossless
     SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
+    SITE_FAILING = "site_failing"  # the job; `name` lists the sites
     FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
     ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
@@ -192,6 +193,9 @@ def describe(finding: Finding) -> Description:
             if finding.code is FindingCode.TASKS_UNHEALTHY:
                 return Description(who, detail, f"cube logs {finding.name or subject}", job[1])
             return Description(who, detail, *job)
+        case FindingCode.SITE_FAILING:
+            summary = f"all requests for {finding.name} fail"
+            return Description(summary, detail, f"cube logs {subject}", job[1])
         case FindingCode.OUT_OF_MEMORY:
             return Description(f"{finding.name or subject} ran out of memory", detail, *job)
         case FindingCode.RUN_STUCK:

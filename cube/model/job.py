@@ -505,6 +505,10 @@ class GroupSpec(msgspec.Struct, frozen=True):
         prefix, colon, group = self.docker.network_mode.partition(":")
         return group if colon and prefix == PARTNER_MODE else ""
 
+    def changes_checks_of(self, old: GroupSpec) -> bool:
+        """Return True if a task that served as `old` must show again that it serves."""
+        return self.checks != old.checks or bool(self.ingress and not old.ingress)
+
     @property
     def forbids_overlap(self) -> bool:
         """Return True if a slot's old and new tasks cannot run at the same time.

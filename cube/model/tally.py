@@ -24,9 +24,10 @@ class GroupTally(msgspec.Struct):
 
     `off` counts tasks that have ended or should stop. `healthy` counts tasks that are serving.
     `troubled` counts tasks that are unhealthy or were restarted or rescheduled. `out_of_memory`
-    counts running tasks in which the kernel has killed processes for lack of memory. `slots` and
-    `versions` count tasks per slot and per version. Tallies share these two dicts, so never mutate
-    them. `last_slot` is the highest key of `slots`, which the scheduler needs for every plan.
+    counts running tasks in which the kernel has killed processes for lack of memory, and `closed`
+    those whose site's port is closed. `slots` and `versions` count tasks per slot and per version.
+    Tallies share these two dicts, so never mutate them. `last_slot` is the highest key of `slots`,
+    which the scheduler needs for every plan.
     """
 
     tasks: int = 0
@@ -35,6 +36,7 @@ class GroupTally(msgspec.Struct):
     healthy: int = 0
     troubled: int = 0
     out_of_memory: int = 0
+    closed: int = 0
     slots: dict[int, int] = {}
     versions: dict[int, int] = {}
     last_slot: int = -1
@@ -45,7 +47,7 @@ class GroupTally(msgspec.Struct):
 
     def count(self, task: Task, by: int) -> None:
         """Add the task to the counts if `by` is 1, or subtract it if `by` is -1."""
-        health, state = task.health, task.state
+        health, state = task.shown_health, task.state
         self.tasks += by
         if task.desired is not Desired.RUN or state in ENDED:
             self.off += by
@@ -53,6 +55,8 @@ class GroupTally(msgspec.Struct):
             self.running += by
             if task.oom_kills:
                 self.out_of_memory += by
+            if task.closed_port:
+                self.closed += by
             if health is Health.NONE or health is Health.HEALTHY:
                 self.healthy += by
         if health is Health.UNHEALTHY or task.attempt > 1 or task.reschedules > 0:
@@ -77,16 +81,21 @@ def _tally_of_group(tasks: list[Task]) -> GroupTally:
     This is three times as fast as calling GroupTally.count for each task.
     """
     running = [task for task in tasks if task.state is TaskState.RUNNING]
+    reachable = [task for task in running if task.closed_port is None]
     none, healthy, unhealthy = Health.NONE, Health.HEALTHY, Health.UNHEALTHY
     return GroupTally(
         tasks=len(tasks),
         off=sum([task.desired is not Desired.RUN or task.state in ENDED for task in tasks]),
         running=len(running),
-        healthy=sum([task.health is none or task.health is healthy for task in running]),
+        healthy=sum([task.health is none or task.health is healthy for task in reachable]),
         troubled=sum(
-            [task.health is unhealthy or task.attempt > 1 or task.reschedules > 0 for task in tasks]
+            [
+                task.shown_health is unhealthy or task.attempt > 1 or task.reschedules > 0
+                for task in tasks
+            ]
         ),
         out_of_memory=sum([task.oom_kills > 0 for task in running]),
+        closed=len(running) - len(reachable),
         slots=dict(Counter([task.slot for task in tasks])),
         versions=dict(Counter([task.version for task in tasks])),
         last_slot=max([task.slot for task in tasks]),

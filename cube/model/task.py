@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.closed_ports import ClosedPort
 from cube.model.ids import JobId, NodeId, TaskId, task_name
 from cube.model.job import Protocol
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState
@@ -137,6 +138,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     next_image: NextImage | None = None  # see cube.model.next_images
     listening: tuple[str, ...] = ()  # names of the ports seen open; see cube.model.listening
     is_standby: bool = False  # this one-off runs a database's standby (see storage.streams)
+    closed_port: ClosedPort | None = None  # set while the proxy cannot connect to the attempt
 
     @property
     def name(self) -> str:
@@ -195,9 +197,29 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.desired_reason.removeprefix(PREEMPTED)
 
     @property
-    def serving(self) -> bool:
+    def is_up(self) -> bool:
         """Return True if the task is running and passes its health checks, if it has any."""
         return self.state is TaskState.RUNNING and self.health in (Health.NONE, Health.HEALTHY)
+
+    @property
+    def serving(self) -> bool:
+        """Return True if the task is up, and the proxy can connect to it if it has a site."""
+        return self.is_up and self.closed_port is None
+
+    @property
+    def shown_health(self) -> Health:
+        """Return the health that users see, which includes the site's port."""
+        if self.closed_port is None or self.state is not TaskState.RUNNING:
+            return self.health
+        is_broken = self.closed_port.was_open or self.health is Health.UNHEALTHY
+        return Health.UNHEALTHY if is_broken else Health.UNKNOWN
+
+    @property
+    def shown_message(self) -> str:
+        """Return the node's message, preceded by the reason why the site's port is closed."""
+        if self.closed_port is None or self.state is not TaskState.RUNNING:
+            return self.message
+        return "; ".join(filter(None, (self.closed_port.describe(), self.message)))
 
     @property
     def may_serve_last(self) -> bool:

@@ -29,7 +29,19 @@ class Traffic(NamedTuple):
     ports: frozenset[int] = frozenset()  # those on which the task listens
 
 
+class Listener(NamedTuple):
+    """A TCP socket on which a task listens."""
+
+    address: str
+    port: int
+    is_ipv6_only: bool = False
+
+
 class TrafficMeter(Protocol):
+    async def listeners(self) -> tuple[Listener, ...] | None:
+        """Return the listeners, including those on loopback, or None if they cannot be seen."""
+        ...
+
     async def read(self) -> Traffic | None:
         """Return the current traffic, or None if it cannot be seen."""
         ...

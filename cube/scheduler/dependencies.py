@@ -42,7 +42,7 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
         if slash and job_name != job.name and _problem(state, job, group, name) is not None:
             return None
         for task in () if other is None else _tasks.of(state, other, group_name):
-            if task.live and task.serving:
+            if task.live and task.is_up:
                 latest_ms = max(latest_ms, task.serving_since_ms)
             elif name in group.depends_on_started:
                 latest_ms = max(latest_ms, task.created_at_ms)
@@ -119,7 +119,7 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
             shortfall = _shortfall("completed", sum(slot < spec.count for slot in done), spec.count)
             return shortfall and shortfall + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
-            slots = {task.slot for task in tasks if task.live and task.serving}
+            slots = {task.slot for task in tasks if task.live and task.is_up}
             # The tasks that an autoscaled group has added may be starting or have no room.
             needed = spec.autoscale.min if spec.autoscale else spec.count
             healthy = min(needed, sum(slot < spec.count for slot in slots))
@@ -169,7 +169,7 @@ def _everywhere_problem(
     if not spec.one_shot:
         if not live:
             return "none of its tasks is running yet"
-        return _shortfall("healthy", sum(task.serving for task in live), len(live))
+        return _shortfall("healthy", sum(task.is_up for task in live), len(live))
     suitable = filters.nodes_of_everywhere(state, job, spec, tasks)
     wanted = {node.id for node in suitable if node.accepts_tasks}
     done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}

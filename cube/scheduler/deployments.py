@@ -17,6 +17,7 @@ from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
+from cube.scheduler.closed_ports import misdirected
 from cube.scheduler.failures import FAILED_STATES, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
@@ -60,7 +61,7 @@ def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_lefto
             draft.wake(group_pass.progress.due_ms)
         return
     for group_pass in passes:
-        failure = _failure(group_pass)
+        failure = _failure(group_pass) or misdirected(group_pass)
         if failure:
             _fail(draft, deployment, failure, [group_pass.group])
             return
@@ -254,7 +255,7 @@ def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
     tasks_with_message = [
         task
         for task in group_pass.tasks
-        if task.version == version and not task.serving and (task.message or task.reason)
+        if task.version == version and not task.serving and (task.shown_message or task.reason)
     ]
     text = f"{group_pass.progress.unsettled} of {group_pass.name}"
     stuck = [found.task for found in group_pass.draft.misplaced if found.is_stuck]

@@ -81,7 +81,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
 
 def status_message(task: Task) -> str:
     """Return the task's status message, including its exit code."""
-    message = task.message or task.reason or task.state.value
+    message = task.shown_message or task.reason or task.state.value
     return with_exit_code(message, task.exit_code, task.reason)
 
 

@@ -153,7 +153,14 @@ class GroupPass:
             if times.next_ms <= self.draft.now_ms:
                 return True
             self.draft.wake(times.next_ms)
+        elif survivor.is_up and survivor.fence < other.fence and self.shares_network:
+            return True  # the program that opens the site's port follows the newest task
         return not other.serving and (survivor.serving or not up_to_date(job, survivor))
+
+    @property
+    def shares_network(self) -> bool:
+        """Return True if another group runs in this group's network."""
+        return any(group.partner == self.name for group in self.draft.job.spec.groups.values())
 
     def is_settled(self, task: Task) -> bool:
         times = self._watch.milestones(task)
@@ -179,6 +186,9 @@ class GroupPass:
         times = self._watch.milestones(task) if up_to_date(self.draft.job, task) else None
         if times is None:
             progress.unsettled += 1
+            # The site's port may open only once the dependent groups have been updated.
+            is_closed = task.is_up and not task.serving
+            progress.watched += is_closed and up_to_date(self.draft.job, task)
             return False
         for at_ms in times:
             if at_ms > now_ms:
@@ -310,7 +320,7 @@ class GroupPass:
         if not self.phase.is_open:
             return False
         made_from = self.draft.job.spec_of(task.version)
-        return made_from is not None and made_from.groups[self.name].checks != self.group.checks
+        return made_from is not None and self.group.changes_checks_of(made_from.groups[self.name])
 
     # Slots without a live task
 

@@ -61,7 +61,8 @@ def quick_check(
         # possible deadline.
         fails_ms = deadline_ms(job, 0)
         is_up = all([tally.healthy == tally.tasks for tally in tallies.values()])
-        if fails_ms is not None and fails_ms > now_ms and not is_up:
+        may_fail_early = any([tally.closed for tally in tallies.values()])
+        if fails_ms is not None and fails_ms > now_ms and not (is_up or may_fail_early):
             return JobWork(wake_at_ms=fails_ms), examined
     tasks = _one_task_per_slot(state, job, draining)
     if tasks is None:
@@ -130,7 +131,7 @@ def _until_settled(
 
     Return None if the rollout needs a full reconcile now.
     """
-    if any(task.health is Health.UNHEALTHY for task in tasks):
+    if any(task.health is Health.UNHEALTHY or task.closed_port for task in tasks):
         return None  # an unhealthy task may mean that the rollout has failed
     by_group: dict[str, list[Task]] = {}
     for task in tasks:

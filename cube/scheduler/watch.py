@@ -92,7 +92,7 @@ class GroupWatch:
             if base is None:
                 return False  # an earlier version has failed
             # A running task stays healthy until its new checks have failed, which takes time.
-            if not self._is_new_release and base.groups[self._name].checks != self._group.checks:
+            if not self._is_new_release and self._group.changes_checks_of(base.groups[self._name]):
                 return False
         return not any(_has_stumbled(task, deployment) for task in self._current)
 

@@ -1,11 +1,11 @@
-"""Count the requests that this node's proxy logs, and store them by job."""
+"""Count the requests that this node's proxy logs, store them by job, and report failures."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import States
@@ -14,10 +14,12 @@ from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import Unavailable
 from cube.model.ids import JobId
 from cube.model.network.ingress import INGRESS_JOB
+from cube.model.network.site_reports import SiteReport
 from cube.model.network.site_traffic import RequestTally, SiteKey, SiteRequest
 from cube.model.site_clients import trusted_proxies
 from cube.ports.clock import Clock
 from cube.sites.core.access_log import parse_requests
+from cube.sites.core.failing_sites import SiteResponses
 from cube.sites.core.proxy_config import Site
 from cube.sites.core.site_claims import Claim, SiteClaims
 from cube.sites.core.traffic_history import Tallies, TrafficHistory, tallies_of
@@ -37,8 +39,17 @@ class TrafficLoop:
     """The implementation of cube.ports.site_traffic.LocalTraffic."""
 
     def __init__(
-        self, *, states: States, spool: RequestSpool, store: RequestStore, clock: Clock
+        self,
+        *,
+        states: States,
+        spool: RequestSpool,
+        store: RequestStore,
+        clock: Clock,
+        on_reports: Callable[[], None] = lambda: None,
     ) -> None:
+        self.reports: tuple[SiteReport, ...] = ()  # see NodeFacts.sites
+        self._on_reports = on_reports
+        self._responses = SiteResponses()
         self._states = states
         self._spool = spool
         self.log = store
@@ -96,11 +107,19 @@ class TrafficLoop:
         now_ms = self._clock.now_ms()
         if now_ms < self._claims.latest_start_ms:
             self._claims = self._claims.updated(self._claims.current, now_ms)
-        tallies, has_more = await asyncio.to_thread(self._move_batch)
+        requests, tallies, has_more = await asyncio.to_thread(self._move_batch)
         self._history.add(tallies, self._sites)
+        self._responses.add(self._states.state, requests)
+        self._update_reports()
         return has_more
 
-    def _move_batch(self) -> tuple[Tallies, bool]:
+    def _update_reports(self) -> None:
+        reports = self._responses.reports(self._states.state, self._sites, self._clock.now_ms())
+        if reports != self.reports:
+            self.reports = reports
+            self._on_reports()
+
+    def _move_batch(self) -> tuple[list[tuple[JobId, SiteRequest]], Tallies, bool]:
         data, has_more = self._spool.take(self._claims.all, BATCH_BYTES)
         # The claims and the state are read after the lines, so that they know every site in them.
         state = self._states.state
@@ -113,7 +132,7 @@ class TrafficLoop:
                 self.log.append(job_id, by_job[job_id])
         except Unavailable as error:
             self._report(error)  # they still count
-        return tallies_of(requests), has_more
+        return requests, tallies_of(requests), has_more
 
     async def _sweep(self) -> bool:
         """Delete the logs of removed jobs, and return True if any others remain."""

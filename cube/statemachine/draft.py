@@ -500,10 +500,10 @@ class Draft:
                 kind,
                 task.state,
                 task.desired,
-                task.health,
+                task.shown_health,
                 task.attempt,
                 task.reason,
-                task.message,
+                task.shown_message,
             )
         )
 

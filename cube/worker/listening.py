@@ -1,6 +1,7 @@
 """Tell the worker on which ports its tasks without health checks listen. See cube.model.listening.
 
 A task is watched after it starts, less and less often, and is looked at again when its job changes.
+The port of a site is watched for as long as the task runs (cube.worker.site_ports).
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
+from cube.ports.prober import Prober
 from cube.ports.traffic import Traffic, TrafficWatcher
 from cube.worker.core.health import LISTENING, may_await_ports
-from cube.worker.core.inputs import Listening
+from cube.worker.core.inputs import Listening, SitePort
 from cube.worker.core.local_task import LocalTask, Phase
 from cube.worker.drains import meter_of
+from cube.worker.site_ports import watch_site_port
 
 WATCH_MS_MAX = 120_000  # after this long, a task serves even if it does not listen
 WAITING_PAUSE_MS = 200
@@ -35,17 +38,20 @@ class ListeningWatch:
     def __init__(
         self,
         drivers: Mapping[str, Driver],
+        prober: Prober,
         states: States,
         clock: Clock,
-        tell: Callable[[Listening], None],
+        tell: Callable[[Listening | SitePort], None],
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
     ) -> None:
         self._drivers = {
             name: one for name, one in drivers.items() if isinstance(one, TrafficWatcher)
         }
         self._states, self._clock, self._tell, self._spawn = states, clock, tell, spawn
-        # by task, attempt and job version; finished watches stay, so that they are not repeated
-        self._watches: dict[tuple[TaskId, int, int], asyncio.Task[None]] = {}
+        self._prober = prober
+        # By task, attempt, and the job's version or the site's address. Finished watches stay, so
+        # that they are not repeated.
+        self._watches: dict[tuple[TaskId, int, int | str], asyncio.Task[None]] = {}
 
     def follow(self, tasks: Mapping[TaskId, LocalTask]) -> None:
         """Start and cancel watches. Call this whenever the tasks or the cluster state change."""
@@ -57,6 +63,15 @@ class ListeningWatch:
                 if key not in before:
                     before[key] = self._spawn(self._watch(local, task))
                 self._watches[key] = before.pop(key)
+            has_site = local.site_address or local.view.closed_port
+            if task and has_site and local.phase is Phase.RUNNING:
+                site = local.id, local.attempt, local.site_address
+                if site not in before:
+                    driver = self._drivers.get(local.driver)
+                    before[site] = self._spawn(
+                        watch_site_port(local, task, driver, self._prober, self._clock, self._tell)
+                    )
+                self._watches[site] = before.pop(site)
         for watch in before.values():
             watch.cancel()
 

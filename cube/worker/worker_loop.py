@@ -50,6 +50,7 @@ from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
 from cube.worker.core.reports import is_reflected
+from cube.worker.core.site_ports import site_address
 from cube.worker.drains import drain, is_last
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
@@ -176,7 +177,9 @@ class WorkerLoop:
     @functools.cached_property
     def _listening(self) -> ListeningWatch:
         tell = self._inputs.put_nowait
-        return ListeningWatch(self._drivers, self._states, self._clock, tell, self._spawn)
+        return ListeningWatch(
+            self._drivers, self._prober, self._states, self._clock, tell, self._spawn
+        )
 
     async def open(self) -> None:
         """Try to open all drivers. run() retries those that fail.
@@ -693,7 +696,10 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
     is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))
-    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits, is_database)
+    address = "" if group is None else site_address(state, task, group, job_type)
+    return i.AssignedTask(
+        task, group, job_type, uses, digest, copies, stays, waits, is_database, address
+    )
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from cube.drivers.traffic import ProcessMeter
+from cube.ports.traffic import Listener
 
 Ends = dict[str, socket.socket]
 
@@ -53,6 +54,21 @@ async def test_meter_sees_a_port_that_opens_after_its_first_reading() -> None:
         traffic = await meter.read()
         assert traffic is not None
         assert listener.getsockname()[1] in traffic.ports
+
+
+@pytest.mark.parametrize(
+    ("address", "is_ipv6_only"), [("127.0.0.1", False), ("::1", True), ("::", True), ("::", False)]
+)
+async def test_meter_lists_the_address_of_a_listener(address: str, is_ipv6_only: bool) -> None:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    is_dual = address == "::" and not is_ipv6_only
+    try:
+        server = socket.create_server((address, 0), family=family, dualstack_ipv6=is_dual)
+    except (OSError, ValueError):
+        pytest.skip("this host has no IPv6")
+    with server:
+        expected = Listener(address, server.getsockname()[1], is_ipv6_only)
+        assert expected in (await ProcessMeter(os.getpid()).listeners() or ())
 
 
 async def test_meter_without_a_process_sees_nothing() -> None:

@@ -16,6 +16,7 @@ from cube.cli.exits import clean
 from cube.cli.job_state import display_state, serves
 from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
+from cube.model.closed_ports import PORT_CLOSED
 from cube.model.units import format_duration, format_size, listed
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
@@ -99,7 +100,8 @@ class Lines(Display):
         del behind
         together: dict[tuple[str, str, str], list[TaskView]] = {}
         for task in self.changed(tasks):
-            key = (task.group, task.node_name or "–", _state_text(task) + _why(task))
+            why = "" if task.reason == PORT_CLOSED else _why(task)
+            key = (task.group, task.node_name or "–", _state_text(task) + why)
             together.setdefault(key, []).append(task)
         for (_, node, word), changed in together.items():
             if len(changed) < _COMBINE_MIN:
@@ -274,12 +276,14 @@ def _group_rows(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]
 
 
 def _state_text(task: TaskView) -> str:
+    if task.reason == PORT_CLOSED:
+        return f"running, but {clean(task.message)}"
     is_waiting = task.state == "running" and task.health == "unknown"
     return "running, waiting for health checks to pass" if is_waiting else display_state(task)
 
 
 def _why(task: TaskView) -> str:
     has_useful_message = task.state in ("pending", "preparing", "failed", "rejected", "lost")
-    if has_useful_message or task.health == "unhealthy":
+    if has_useful_message or task.health == "unhealthy" or task.reason == PORT_CLOSED:
         return f": {clean(task.message or task.reason)}" if task.message or task.reason else ""
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.autoscaling import ScaleDecision
+from cube.model.closed_ports import ClosedPort
 from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStep
 from cube.model.ids import JobId, NodeId, TaskId
@@ -145,6 +146,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     image_port: int = 0
     stopped_for_ms: int = 0
     listening: tuple[str, ...] = ()  # see Task.listening
+    closed_port: ClosedPort | None = None
 
 
 class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):

@@ -572,5 +572,7 @@ def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Back
 
 def _stays_unhealthy(task: Task, group: GroupSpec) -> bool:
     """Return True if the task is running and unhealthy, and no check is going to restart it."""
+    if task.is_up:
+        return True  # only its site's port is closed, and its other ports may work
     is_unhealthy = task.state is TaskState.RUNNING and task.health is Health.UNHEALTHY
     return is_unhealthy and all(check.on_failure is OnCheckFailure.IGNORE for check in group.checks)

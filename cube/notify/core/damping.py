@@ -25,6 +25,7 @@ DELAYS_MS = {
     FindingCode.FAILOVER_POSSIBLE: 0,
     FindingCode.FAILED_OVER: 0,
     FindingCode.SITE_DOWN: 0,  # in the message about the node
+    FindingCode.SITE_FAILING: 30_000,
     FindingCode.FLOATING_ADDRESS: 20_000,
     FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,

@@ -85,6 +85,10 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
     last = "" if failure is None else f"; last failure: {failure.message}"
     state = task.state
     match state:
+        case TaskState.RUNNING if (closed := task.closed_port) is not None:
+            is_failing = task.shown_health is Health.UNHEALTHY or closed.address
+            kind = ExplanationKind.FAILING if is_failing else kind
+            return kind, f"running, but {task.shown_message}"
         case TaskState.RUNNING if task.health is Health.UNHEALTHY:
             message = task.message or "health checks are failing"
             return ExplanationKind.FAILING, f"unhealthy: {message}"

@@ -9,6 +9,7 @@ from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.exposure import loopback_ports, newest_group
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
+from cube.model.levels import SINCE
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
     REFUSED_MAX,
@@ -136,7 +137,8 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
         health = Health.NONE if old_group.checks else health
     elif health is Health.NONE:
         health = Health.UNKNOWN
-    if old_group.checks != new_group.checks:
+    is_rechecked = new_group.changes_checks_of(old_group) and draft.level >= SINCE["ClosedPort"]
+    if is_rechecked or old_group.checks != new_group.checks:
         health_at_ms = draft.now_ms
     after = msgspec.structs.replace(task, version=version, health=health, health_at_ms=health_at_ms)
     if old_group.resources != new_group.resources and not task.released:

@@ -307,10 +307,14 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     if moved or not task.ended:
         health = _health(draft, task, item)
         is_losing = task.health is Health.HEALTHY and health is not Health.HEALTHY
+        closed = item.closed_port if item.state is TaskState.RUNNING else None
+        closed = closed and closed.bounded()
+        is_changed = health is not task.health or closed != task.closed_port
         after = msgspec.structs.replace(
             after,
             health=health,
-            health_at_ms=draft.now_ms if health is not task.health else task.health_at_ms,
+            closed_port=closed,
+            health_at_ms=draft.now_ms if is_changed else task.health_at_ms,
             has_lost_health=task.has_lost_health
             or (is_losing and draft.level >= _LOST_HEALTH_LEVEL),
             handle=item.handle,
@@ -369,4 +373,4 @@ def _event_kind(before: Task, after: Task) -> str:
         return "released"
     if before.oom_kills < after.oom_kills:
         return "memory"
-    return "health" if before.health is not after.health else "state"
+    return "health" if before.shown_health is not after.shown_health else "state"

@@ -41,9 +41,10 @@ from cube.worker.core.health import (
     overall,
     uses_image_check,
 )
-from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult
+from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult, SitePort
 from cube.worker.core.kills import OomKills
 from cube.worker.core.local_task import Cause, LocalTask, Phase
+from cube.worker.core.site_ports import unopened
 from cube.worker.core.step import StepContext
 
 
@@ -104,6 +105,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     For a task taken over from a previous agent process, `checks` holds the earlier health check
     results.
     """
+    has_run = local.view.state in (TaskState.RUNNING, TaskState.STOPPING, TaskState.LOST)
+    is_new = local.phase is Phase.STARTING or not has_run or local.view.attempt != local.attempt
     local.enter(Phase.RUNNING)
     if local.awaits_ports:
         checks[LISTENING] = listening_check()
@@ -129,6 +132,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
         exit_code=None,
         oom_killed=False,
     )
+    if is_new:
+        local.view = msgspec.structs.replace(local.view, closed_port=unopened(local))
 
 
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
@@ -282,6 +287,11 @@ def on_listening(local: LocalTask, item: Listening) -> None:
         if item.may_serve and LISTENING in local.checks:
             del local.checks[LISTENING]
             report_health(local)
+
+
+def on_site_port(local: LocalTask, item: SitePort) -> None:
+    if local.phase is Phase.RUNNING and local.attempt == item.attempt:
+        local.view = msgspec.structs.replace(local.view, closed_port=item.closed)
 
 
 def _on_post_start(local: LocalTask, result: ProbeResult) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.closed_ports import ClosedPort
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import LaunchCopy, Observation
@@ -27,6 +28,7 @@ class AssignedTask(msgspec.Struct, frozen=True):
     is_last: bool = False
     awaits_ports: bool = False  # whether it must listen before it serves
     is_database: bool = False  # whether one of its volumes has `standby: postgres`
+    site_address: str = ""  # where the proxy connects to it; empty if it serves no site
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +88,14 @@ class Listening(msgspec.Struct, frozen=True):
     attempt: int
     names: tuple[str, ...]
     may_serve: bool
+
+
+class SitePort(msgspec.Struct, frozen=True):
+    """A notification that the port of an attempt's sites has opened or closed."""
+
+    task_id: TaskId
+    attempt: int
+    closed: ClosedPort | None
 
 
 class Doubted(msgspec.Struct, frozen=True):
@@ -173,6 +183,7 @@ Input = (
     | Drained
     | HandingOver
     | Listening
+    | SitePort
     | Doubted
     | Surveyed
     | InstructionDone

@@ -96,6 +96,7 @@ class LocalTask:
     open_requests: int = 0  # see Drained.open_requests
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
     is_database: bool = False  # see AssignedTask.is_database
+    site_address: str = ""  # see AssignedTask.site_address
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task
@@ -218,6 +219,7 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
         image_digest=task.image_digest,
         image_port=task.image_port,
         listening=task.listening,
+        closed_port=task.closed_port,
         image_checked=task.health is not Health.NONE and not group.checks,
     )
 

@@ -29,7 +29,14 @@ from cube.worker.core import inputs as i
 from cube.worker.core import time_limits
 from cube.worker.core.adopt import adopt, compare, local_of, stray_of
 from cube.worker.core.advance import advance
-from cube.worker.core.answers import on_done, on_failed, on_listening, on_probe, report_health
+from cube.worker.core.answers import (
+    on_done,
+    on_failed,
+    on_listening,
+    on_probe,
+    on_site_port,
+    report_health,
+)
 from cube.worker.core.endings import finish, withdraw
 from cube.worker.core.health import changed_checks
 from cube.worker.core.holds import may_use
@@ -180,6 +187,10 @@ class Worker:
                 if local := self._tasks.get(item.task_id):
                     on_listening(local, item)
                     self._touch(local.id)
+            case i.SitePort():
+                if local := self._tasks.get(item.task_id):
+                    on_site_port(local, item)
+                    self._touch(local.id)
             case i.Doubted():
                 self._doubt(item.driver)
             case i.Surveyed():
@@ -232,6 +243,7 @@ class Worker:
                 self._on_new(item)
                 continue
             local.copies, local.awaits_ports = item.copies, item.awaits_ports
+            local.site_address = item.site_address
             if local.task is not item.task or local.group is not item.group:
                 self._on_changed(local, item)
         for task_id, local in self._tasks.items():
@@ -243,6 +255,7 @@ class Worker:
         local = local_of(item)
         local.is_last, local.awaits_ports = item.is_last, item.awaits_ports
         local.is_database = item.is_database
+        local.site_address = item.site_address
         self._tasks[local.id] = local
         self._touch(local.id)
         driver = self._drivers.get(local.driver)

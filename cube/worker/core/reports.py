@@ -180,7 +180,8 @@ def is_reflected(task: Task, view: TaskReport) -> bool:
     has_checks = task.health is not Health.NONE or view.image_checked
     if has_checks and task.health is not view.health:
         return False
-    return task.state is not TaskState.RUNNING or task.handle == view.handle
+    is_same = task.handle == view.handle and task.closed_port == view.closed_port
+    return task.state is not TaskState.RUNNING or is_same
 
 
 def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool:

@@ -22,6 +22,7 @@ from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.network.floating import AddressReport, Hindrance
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Destination, Lookup
+from cube.model.network.site_reports import SiteReport
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -128,6 +129,13 @@ def pointed_at_n2(then: Callable[[Cluster], object] = repr) -> Cluster:
     return world
 
 
+def failing_site() -> Cluster:
+    world = healthy(ingress=("a.org",))
+    report = SiteReport(world.live("web")[0].job_id, "a.org", "g", 500, tasks_at_ms=world.now_ms)
+    world.do(c.RegisterNode(facts("n1", sites=(report,))))
+    return world
+
+
 def with_records(known: DnsName) -> Cluster:
     world = healthy(ingress=("a.org",))
     world.do(c.ChangeSettings(ingress=IngressSettings(dns=DnsSettings("rfc2136", "a.org"))))
@@ -175,6 +183,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         lambda: pointed_at_n2(lambda world: world.down("n2")), "web",
         "a.org points to a node that is down: visitors who are sent to n2 (192.0.2.2) get no response",
     ),
+    CODE.SITE_FAILING: (failing_site, "web", "all requests for a.org fail: visitors get status 500"),
     CODE.SITE_AT_RISK: (
         lambda: pointed_at_n2(lambda world: world.do(c.SetDrain(world.node("n2"), 60_000))), "web",
         "a.org points to a node that is out of service: n2 (192.0.2.2) is drained",

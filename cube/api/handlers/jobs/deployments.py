@@ -167,7 +167,7 @@ def _group_view(
     """Summarise a group's progress from the `tasks` that belong to the deployed version."""
     live = [task for task in tasks if task.live]
     healthy = {task.slot for task in live if task.serving}
-    unhealthy = {task.slot for task in live if task.health is Health.UNHEALTHY}
+    unhealthy = {task.slot for task in live if task.shown_health is Health.UNHEALTHY}
     unhealthy |= {
         task.slot
         for task in tasks

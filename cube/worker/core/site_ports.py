@@ -1,0 +1,70 @@
+"""Decide whether the proxy can reach a task at its site's port. See cube.model.closed_ports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cube.model.closed_ports import ClosedPort
+from cube.model.cluster import ClusterState, in_mesh
+from cube.model.diagnostics.checks import target_of
+from cube.model.job import GroupSpec, JobType
+from cube.model.levels import SINCE
+from cube.model.network.addressing import gateway, task_address
+from cube.model.network.ingress import site_port, uses_image_port
+from cube.model.parsing.addresses import is_loopback
+from cube.model.task import Task
+from cube.ports.traffic import Listener
+from cube.worker.core.local_task import LocalTask
+
+
+def site_address(state: ClusterState, task: Task, group: GroupSpec, job_type: JobType) -> str:
+    """Return the address at which the proxy reaches the task, or "" if it serves no site."""
+    is_service = job_type in (JobType.SERVICE, JobType.SYSTEM) and not group.one_shot
+    if not (group.ingress and is_service) or task.one_off or state.level < SINCE["ClosedPort"]:
+        return ""
+    node = state.nodes.get(task.node_id)
+    if node is None:
+        return ""
+    if not in_mesh(state.settings, node):
+        # A development cluster has no proxy.
+        return "" if is_loopback(node.facts.advertise) else node.facts.local_host
+    if task.number:
+        return task_address(state.settings.network.range, node.number, task.number)
+    return gateway(state.settings.network.range, node.number)
+
+
+def site_ports(local: LocalTask, task: Task) -> tuple[int, int]:
+    """Return the port on which the task must listen, and the one to which the proxy connects."""
+    if uses_image_port(local.group):
+        return local.view.image_port, local.view.image_port
+    for port in task.ports:
+        if port.name == site_port(local.group):
+            target = target_of(port, task.driver)
+            return target, target if task.number else port.host
+    return 0, 0
+
+
+def unopened(local: LocalTask) -> ClosedPort | None:
+    """Return the state of the site's port in an attempt that has just started."""
+    if local.task is None or not local.site_address:
+        return None
+    return ClosedPort(site_ports(local, local.task)[0])
+
+
+def is_covered(address: str, port: int, listeners: Sequence[Listener]) -> bool:
+    """Return True if one of the listeners accepts connections to this address and port."""
+    is_ipv6 = ":" in address
+    return any(
+        listener.address == address
+        or (listener.address == "0.0.0.0" and not is_ipv6)
+        or (listener.address == "::" and (is_ipv6 or not listener.is_ipv6_only))
+        for listener in listeners
+        if listener.port == port
+    )
+
+
+def diagnose(port: int, listeners: Sequence[Listener], *, was_open: bool) -> ClosedPort:
+    """Return a closed port, with the places where the task listens instead."""
+    address = min((listener.address for listener in listeners if listener.port == port), default="")
+    others = () if address else tuple(sorted({listener.port for listener in listeners}))
+    return ClosedPort(port, address, others, was_open).bounded()

@@ -1,0 +1,173 @@
+"""Tests that a task does not serve while the proxy cannot connect to its site's port."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from cube.model import commands as c
+from cube.model.closed_ports import ClosedPort
+from cube.model.ids import TaskId
+from cube.model.job import PortSpec
+from cube.model.lifecycle import Health, TaskState
+from cube.ports.traffic import Listener
+from tests.fakes.driver import FakeDriver
+from tests.fakes.worker_world import World, in_world
+from tests.support.builders import facts
+
+HOST_PORT = 20_000
+OPEN = (Listener("0.0.0.0", 80),)
+
+
+@dataclass
+class Meter:
+    """The listeners of every task. None cannot be seen."""
+
+    found: tuple[Listener, ...] | None = ()
+
+    async def listeners(self) -> tuple[Listener, ...] | None:
+        return self.found
+
+    async def read(self) -> None:
+        return None
+
+
+@pytest.fixture
+def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
+    meter = Meter()
+
+    class MeteredDriver(FakeDriver):
+        async def traffic_meter(self, *_: object) -> Meter:
+            return meter
+
+    monkeypatch.setattr("tests.fakes.worker_world.FakeDriver", MeteredDriver)
+    return meter
+
+
+async def start(world: World, **changes: Any) -> TaskId:
+    world.prober.bad.add(HOST_PORT)
+    group: dict[str, Any] = {"ports": {"http": PortSpec(80)}, "ingress": ("a.org",), **changes}
+    [task_id] = world.run(host_ports=(HOST_PORT,), **group)
+    await world.until_state(task_id, TaskState.RUNNING)
+    return task_id
+
+
+@pytest.mark.parametrize(
+    ("listeners", "closed"),
+    [
+        (OPEN, None),
+        ((Listener("::", 80),), None),
+        ((Listener("127.0.0.1", 80), Listener("host-a", 80)), None),
+        ((), ClosedPort(80)),
+        (None, ClosedPort(80)),
+        ((Listener("127.0.0.1", 80), Listener("0.0.0.0", 9)), ClosedPort(80, "127.0.0.1")),
+        ((Listener("::1", 80),), ClosedPort(80, "::1")),
+        ((Listener("::", 80, is_ipv6_only=True),), ClosedPort(80, "::")),
+        ((Listener("0.0.0.0", 90), Listener("::1", 81)), ClosedPort(80, other_ports=(81, 90))),
+    ],
+)
+def test_task_serves_only_if_it_listens_where_the_proxy_connects(
+    meter: Meter, listeners: tuple[Listener, ...] | None, closed: ClosedPort | None
+) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = listeners
+        task_id = await start(world)
+        await world.pass_ms(5_000)
+        task = world.task(task_id)
+        assert (task.closed_port, task.serving, task.is_up) == (closed, closed is None, True)
+        assert bool(world.prober.asked) == (closed is not None)
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize("listeners", [(), None])
+def test_task_with_a_hidden_listener_serves_if_it_accepts_a_connection(
+    meter: Meter, listeners: tuple[Listener, ...] | None
+) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = listeners
+        task_id = await start(world)
+        world.prober.bad.clear()
+        await world.until(lambda: world.task(task_id).serving, 500)
+
+    in_world(scenario)
+
+
+def test_slow_starter_is_left_alone_and_serves_once_it_listens(meter: Meter) -> None:
+    async def scenario(world: World) -> None:
+        task_id = await start(world)
+        await world.pass_ms(200_000)
+        await world.restart_agent()
+        await world.pass_ms(200_000)
+        assert all(report.closed_port for report in world.reports if report.state == "running")
+        assert world.task(task_id).shown_health is Health.UNKNOWN
+        meter.found = OPEN
+        await world.until(lambda: world.task(task_id).serving, 1_500)
+        assert world.starts(task_id) == 1
+
+    in_world(scenario)
+
+
+def test_task_that_closes_its_port_is_unhealthy_until_it_opens_it_again(meter: Meter) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = OPEN
+        task_id = await start(world)
+        await world.pass_ms(600_000)
+        meter.found = ()
+        await world.until(lambda: world.task(task_id).shown_health is Health.UNHEALTHY, 9_000)
+        meter.found = OPEN
+        await world.until(lambda: world.task(task_id).serving, 1_500)
+        assert world.starts(task_id) == 1
+
+    in_world(scenario)
+
+
+def test_task_keeps_serving_through_reloads_and_a_restart_of_its_agent(meter: Meter) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = OPEN
+        task_id = await start(world)
+        await world.pass_ms(1_000)
+        world.reports.clear()
+        await world.restart_agent()
+        for listeners in ((), OPEN) * 10:
+            meter.found = listeners
+            await world.pass_ms(2_000)
+        meter.found = None
+        await world.pass_ms(60_000)
+        assert world.task(task_id).serving
+        assert not any(report.closed_port for report in world.reports)
+
+    in_world(scenario)
+
+
+@pytest.mark.usefixtures("meter")
+@pytest.mark.parametrize("case", ["no site", "one-shot", "development cluster"])
+def test_port_that_no_proxy_uses_is_not_watched(case: str) -> None:
+    async def scenario(world: World) -> None:
+        if case == "development cluster":
+            world.states.do(c.RegisterNode(facts("a", advertise="127.0.0.1")))
+        ingress = () if case == "no site" else ("a.org",)
+        task_id = await start(world, ingress=ingress, one_shot=case == "one-shot")
+        await world.pass_ms(10_000)
+        assert world.task(task_id).serving
+
+    in_world(scenario)
+
+
+def test_running_task_is_watched_only_once_the_cluster_has_the_level(meter: Meter) -> None:
+    async def scenario(world: World) -> None:
+        meter.found = (Listener("127.0.0.1", 80),)
+        world.states.state = replace(world.states.state, level=5)
+        task_id = await start(world)
+        await world.pass_ms(10_000)
+        assert world.task(task_id).serving
+        world.states.state = replace(world.states.state, level=6)
+        world.states.do(c.RegisterNode(facts("c")))
+        await world.pass_ms(10_000)
+        assert world.task(task_id).closed_port == ClosedPort(80, "127.0.0.1", was_open=True)
+        assert world.starts(task_id) == 1
+
+    in_world(scenario)
