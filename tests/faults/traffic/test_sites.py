@@ -500,6 +500,21 @@ def test_rollout_of_slow_starter_without_health_check_fails_no_request(shop: Sho
     assert service.tally.failures == []
 
 
+def test_update_that_listens_on_loopback_fails_and_never_gets_a_request(shop: Shop) -> None:
+    text = JOB.format(text="unreachable").replace("-p 80", "-p 127.0.0.1:80")
+    file = shop.directory / "loopback.toml"
+    file.write_text(
+        text.replace('type = "http", port = "http"', 'type = "exec", command = ["true"]')
+    )
+    with (
+        background_requests(shop.sites[0]) as failures,
+        pytest.raises(AssertionError, match=r"(?s)rolled back.*listens only on 127\.0\.0\.1:80"),
+    ):
+        shop.cluster.cube("run", str(file))
+    assert failures == []
+    shop.run(shop.text)
+
+
 def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
     shop: Shop,
 ) -> None:

@@ -65,7 +65,7 @@ def test_join_token_expires_according_to_the_leaders_clock() -> None:
     machine.now_ms += 1
     assert "expired" in rejection_message(machine.do(use(B)))
     assert "expired" in rejection_message(machine.do(use(A)))
-    machine.do(c.RegisterNode(facts("n9", id=A, level=5)))  # or else the token is kept as evidence
+    machine.do(c.RegisterNode(facts("n9", id=A)))  # or else the token is kept as evidence
     machine.do(create(OTHER, lifetime_ms=None))
     assert [token.hash for token in machine.state.trust.join_tokens] == [OTHER]
     machine.now_ms += 1000 * HOUR_MS
