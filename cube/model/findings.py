@@ -193,9 +193,6 @@ def describe(finding: Finding) -> Description:
             if finding.code is FindingCode.TASKS_UNHEALTHY:
                 return Description(who, detail, f"cube logs {finding.name or subject}", job[1])
             return Description(who, detail, *job)
-        case FindingCode.SITE_FAILING:
-            summary = f"all requests for {finding.name} fail"
-            return Description(summary, detail, f"cube logs {subject}", job[1])
         case FindingCode.OUT_OF_MEMORY:
             return Description(f"{finding.name or subject} ran out of memory", detail, *job)
         case FindingCode.RUN_STUCK:
@@ -234,6 +231,7 @@ def describe(finding: Finding) -> Description:
 _ReachCode = Literal[
     FindingCode.FLOATING_ADDRESS,
     FindingCode.SITE_DOWN,
+    FindingCode.SITE_FAILING,
     FindingCode.SITE_AT_RISK,
     FindingCode.SITE_ON_ONE_NODE,
     FindingCode.DNS_FAILED,
@@ -254,6 +252,9 @@ def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
             verb = f"and {plural(number - 1, 'other name')} point" if number > 1 else "points"
             summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
             return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
+        case FindingCode.SITE_FAILING:
+            summary = f"all requests for {finding.name} fail"
+            return Description(summary, detail, f"cube logs {subject}", f"jobs/{subject}")
         case FindingCode.DNS_FAILED:
             summary = f"the DNS records of {finding.name} cannot be updated"
             return Description(summary, detail, "cube dns ls", "cluster")

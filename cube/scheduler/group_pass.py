@@ -32,6 +32,8 @@ _PLACED_REASON = {
     TaskState.REJECTED: StopReason.REJECTED,
 }
 
+PORT_WAIT_MS = 60_000  # how long a site's closed port delays the updates of dependent groups
+
 
 class Vacancy(msgspec.Struct, frozen=True):
     """An empty slot that may be given a new task, and the job version that the task should run."""
@@ -186,9 +188,11 @@ class GroupPass:
         times = self._watch.milestones(task) if up_to_date(self.draft.job, task) else None
         if times is None:
             progress.unsettled += 1
-            # The site's port may open only once the dependent groups have been updated.
-            is_closed = task.is_up and not task.serving
-            progress.watched += is_closed and up_to_date(self.draft.job, task)
+            if task.is_up and not task.serving and up_to_date(self.draft.job, task):
+                due_ms = task.serving_since_ms + PORT_WAIT_MS
+                progress.awaits_port |= due_ms <= now_ms
+                if due_ms > now_ms:
+                    progress.settles_at(due_ms)
             return False
         for at_ms in times:
             if at_ms > now_ms:

@@ -71,7 +71,7 @@ def reconcile(
         else:
             is_urgent = peers.has_casualty(state, job, name, tasks if group.depends_on else ())
             is_behind = any(
-                draft.progress[other].unsettled > draft.progress[other].watched
+                draft.progress[other].delays_dependents
                 for other in group.depends_on
                 if other in draft.progress and (groups[other].one_shot or not is_urgent)
             )

@@ -181,11 +181,18 @@ class GroupProgress(msgspec.Struct):
 
     `unsettled` counts the slots that are not in their desired state. Of those, `watched` have a
     task that is up, and do not delay dependent groups. `due_ms` is the time of the next milestone.
+    `awaits_port` means that a new task has long lacked only its site's port.
     """
 
     unsettled: int = 0
     watched: int = 0
     due_ms: int | None = None
+    awaits_port: bool = False
+
+    @property
+    def delays_dependents(self) -> bool:
+        # The site's port may open only once the dependent groups have been updated.
+        return self.unsettled > self.watched and not self.awaits_port
 
     def settles_at(self, at_ms: int) -> None:
         self.due_ms = at_ms if self.due_ms is None else min(self.due_ms, at_ms)

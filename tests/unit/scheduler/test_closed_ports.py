@@ -115,13 +115,14 @@ def test_slow_starter_gets_the_whole_deadline(closed: ClosedPort, changes: dict[
 
 
 @pytest.mark.parametrize("started", [(), ("g",)], ids=["healthy", "started"])
+@pytest.mark.parametrize("count", [1, 2])
 def test_dependent_group_starts_and_is_updated_while_the_port_is_closed(
-    started: tuple[str, ...],
+    started: tuple[str, ...], count: int
 ) -> None:
     world = Sites({1: SILENT, 2: SILENT})
     for version, release in enumerate(("old", "new"), 1):
         helper = group(command=(release,), depends_on=("g",), depends_on_started=started)
-        world.deploy(60_000, g=site(release, **CHECKED), helper=helper)
+        world.deploy(90_000, g=site(release, count=count, **CHECKED), helper=helper)
         assert world.live("web", "helper")[0].version == version
         del world.closed[version]
         world.roll()
