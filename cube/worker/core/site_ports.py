@@ -9,7 +9,7 @@ from cube.model.cluster import ClusterState, in_mesh
 from cube.model.diagnostics.checks import target_of
 from cube.model.job import GroupSpec, JobType
 from cube.model.levels import SINCE
-from cube.model.network.addressing import gateway, task_address
+from cube.model.network.addressing import task_address
 from cube.model.network.ingress import site_port, uses_image_port
 from cube.model.parsing.addresses import is_loopback
 from cube.model.task import Task
@@ -25,12 +25,11 @@ def site_address(state: ClusterState, task: Task, group: GroupSpec, job_type: Jo
     node = state.nodes.get(task.node_id)
     if node is None:
         return ""
-    if not in_mesh(state.settings, node):
-        # A development cluster has no proxy.
-        return "" if is_loopback(node.facts.advertise) else node.facts.local_host
-    if task.number:
+    if task.number and in_mesh(state.settings, node):
         return task_address(state.settings.network.range, node.number, task.number)
-    return gateway(state.settings.network.range, node.number)
+    # The proxy's connections to the gateway are redirected to the host's address. If that is a
+    # loopback address, as in a development cluster, there is nothing reliable to check.
+    return "" if is_loopback(node.facts.local_host) else node.facts.local_host
 
 
 def site_ports(local: LocalTask, task: Task) -> tuple[int, int]:

@@ -11,12 +11,14 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.closed_ports import ClosedPort
 from cube.model.ids import TaskId
-from cube.model.job import PortSpec
+from cube.model.job import JobType, PortSpec
 from cube.model.lifecycle import Health, TaskState
 from cube.ports.traffic import Listener
+from cube.worker.core.site_ports import site_address
 from tests.fakes.driver import FakeDriver
+from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
 from tests.fakes.worker_world import World, in_world
-from tests.support.builders import facts
+from tests.support.builders import facts, group, job
 
 HOST_PORT = 20_000
 OPEN = (Listener("0.0.0.0", 80),)
@@ -155,6 +157,17 @@ def test_port_that_no_proxy_uses_is_not_watched(case: str) -> None:
         assert world.task(task_id).serving
 
     in_world(scenario)
+
+
+def test_proxy_reaches_a_process_at_its_hosts_address_and_a_container_at_its_own() -> None:
+    world = MeshCluster(mesh_facts("a", advertise="192.0.2.1"))
+    site: dict[str, Any] = {"ingress": ("a.org",), "ports": {"http": PortSpec(80)}}
+    world.submit(job("web", {"g": container(**site)}))
+    [task] = world.run("web", "g", "a")
+    found = site_address(world.state, task, container(**site), JobType.SERVICE)
+    assert found == address(task, 1)
+    found = site_address(world.state, replace(task, number=0), group(**site), JobType.SERVICE)
+    assert found == "192.0.2.1"
 
 
 def test_running_task_is_watched_only_once_the_cluster_has_the_level(meter: Meter) -> None:
