@@ -201,13 +201,8 @@ class JobGaps:
         is_between_runs = newest.live and newest.state is not TaskState.RUNNING
         if is_between_runs and newest.reason == TaskReason.CLEAN_EXIT:
             return None
-        message = reworded(newest.message)
-        # A rollout gives a task that has never been healthy its whole deadline.
-        is_rolling = (
-            job.deployment is not None and job.deployment.status is DeploymentStatus.RUNNING
-        )
-        is_starting = is_rolling and not newest.has_lost_health
-        if newest.live and newest.health is Health.UNHEALTHY and not is_starting:
+        message = reworded(newest.shown_message)
+        if newest.live and _is_unhealthy(job, newest):
             return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
         where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"
         if newest.state is TaskState.RUNNING:
@@ -283,6 +278,15 @@ class JobGaps:
         if deployment is not None and deployment.status is DeploymentStatus.FAILED:
             asked_ms = since_ms or deployment.created_at_ms
         return self._now_ms - asked_ms < patience_ms
+
+
+def _is_unhealthy(job: Job, task: Task) -> bool:
+    """Return True if the task is unhealthy, and not merely a slow starter in a rollout."""
+    closed = task.closed_port
+    if task.is_up and closed is not None and (closed.address or closed.was_open):
+        return True
+    is_rolling = job.deployment is not None and job.deployment.status is DeploymentStatus.RUNNING
+    return task.shown_health is Health.UNHEALTHY and (task.has_lost_health or not is_rolling)
 
 
 def _is_planned(task: Task) -> bool:

@@ -24,6 +24,7 @@ class FindingCode(enum.StrEnum):
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is its id, and `number` 1 if lossless
     SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
+    SITE_FAILING = "site_failing"  # the job; `name` lists the sites
     FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
     ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
@@ -233,6 +234,7 @@ def describe(finding: Finding) -> Description:
 _ReachCode = Literal[
     FindingCode.FLOATING_ADDRESS,
     FindingCode.SITE_DOWN,
+    FindingCode.SITE_FAILING,
     FindingCode.SITE_AT_RISK,
     FindingCode.SITE_ON_ONE_NODE,
     FindingCode.DNS_FAILED,
@@ -253,6 +255,9 @@ def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
             verb = f"and {plural(number - 1, 'other name')} point" if number > 1 else "points"
             summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
             return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
+        case FindingCode.SITE_FAILING:
+            summary = f"all requests for {finding.name} fail"
+            return Description(summary, detail, f"cube logs {subject}", f"jobs/{subject}")
         case FindingCode.DNS_FAILED:
             summary = f"the DNS records of {finding.name} cannot be updated"
             return Description(summary, detail, "cube dns ls", "cluster")

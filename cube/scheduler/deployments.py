@@ -17,6 +17,7 @@ from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
+from cube.scheduler.closed_ports import misdirected
 from cube.scheduler.failures import FAILED_STATES, crash_loop_ms, failures_of, status_message
 from cube.scheduler.group_pass import GroupPass
 from cube.scheduler.handover import Writers
@@ -126,7 +127,7 @@ def _find_failure(
     ]
     since_ms = max([deployment.clock_at_ms, *ready_ms])
     for group_pass in passes:
-        if failure := _failure(group_pass, since_ms):
+        if failure := _failure(group_pass, since_ms) or misdirected(group_pass):
             return failure, group_pass.group
     for pull in draft.pulls:
         if pull.failure and pull.version == job.version and pull.reason is not StopReason.DRAIN:
@@ -332,7 +333,7 @@ def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
     tasks_with_message = [
         task
         for task in group_pass.tasks
-        if task.version == version and not task.serving and (task.message or task.reason)
+        if task.version == version and not task.serving and (task.shown_message or task.reason)
     ]
     text = f"{group_pass.progress.unsettled} of {group_pass.name}"
     stuck = [found.task for found in group_pass.draft.misplaced if found.is_stuck]
