@@ -129,6 +129,11 @@ class _Watch:
         return self._loop.states.state.tasks.get(self._task.id, self._task).version
 
     @property
+    def _is_unsafe(self) -> bool:
+        """Return True if the server was refused, and not merely out of reach with its engine."""
+        return self._refusal is not None and self._refusal.code is not FailureCode.ENGINE
+
+    @property
     def standby_in_sync(self) -> bool:
         return self._standby is not None and self._standby.in_sync
 
@@ -184,7 +189,7 @@ class _Watch:
             await self.primary.wait_for("")
         elif step is Step.PROPOSE_IN_SYNC:
             await self._record(StreamStep.IN_SYNC, number=self._gate.round)
-        elif await self._release(has_waited=seen.waits_for == name and self._refusal is None):
+        elif await self._release(has_waited=seen.waits_for == name and not self._is_unsafe):
             self._gate.on_released()
 
     async def _inspect(self) -> None:

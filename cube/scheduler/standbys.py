@@ -14,7 +14,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.failovers import is_gone
 from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import INTERRUPTED, NodeStatus
 from cube.model.standby_tasks import reusable_copies
 from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
 from cube.model.storage.standbys import (
@@ -27,7 +27,7 @@ from cube.model.storage.standbys import (
 from cube.model.storage.streams import STREAM_REPLACE_AFTER_MS
 from cube.model.volume_claims import everywhere_claims
 from cube.model.volume_options import has_options, options_of_set
-from cube.model.volume_sets import VolumeSet, sets_on, standby_limit
+from cube.model.volume_sets import VolumeSet, sets_on, standby_limit, tasks_of_set
 from cube.scheduler import peers
 from cube.scheduler.move_targets import best_target, move_obstacles, slots_in_use
 from cube.scheduler.standby_room import with_siblings
@@ -42,6 +42,7 @@ _SOURCE_FAULTS = (
 )
 # These usually pass by themselves, so the target has REPLACE_AFTER_MS to recover.
 _PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER)
+HICCUP_MS = 120_000  # covers a restart of Docker, and the longest delay before the next attempt
 
 
 def next_change(
@@ -148,6 +149,10 @@ def _standby_of(state: ClusterState, volume_set: VolumeSet) -> Standby | None:
 def _is_good(
     state: ClusterState, volume_set: VolumeSet, standby: Standby, target: Node, now_ms: int
 ) -> bool:
+    if target.drain_deadline_ms is None and _has_hiccup(state, volume_set, target, now_ms):
+        # Some of a node's attributes are unknown while its engine is down.
+        is_unknown = bool(target.engine_down_at_ms)
+        return is_unknown or not lasting_obstacles(state, volume_set, target, now_ms)
     if (stream := standby.stream) is not None:
         is_away = target.status is not NodeStatus.READY or target.drain_deadline_ms is not None
         is_failing = standby.failures >= MISSED_ROUNDS_MAX and not stream.refusal
@@ -162,10 +167,25 @@ def _is_good(
     failure = None if source is not None and source.engine_down_at_ms else standby.failure
     if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
         interval_ms = options_of_set(state, volume_set).standby_ms or 0
-        due_ms = 0 if standby.copy is None else standby.copy.at_ms + interval_ms
+        due_ms = 0 if standby.copy is None else standby.copy.complete_until_ms(now_ms) + interval_ms
         if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
             return False
     return not lasting_obstacles(state, volume_set, target, now_ms)
+
+
+def _has_hiccup(state: ClusterState, volume_set: VolumeSet, target: Node, now_ms: int) -> bool:
+    """Return True if a recent pause or restart of Docker may explain the standby's failures."""
+    times_ms = [
+        entry.at_ms
+        for task in tasks_of_set(state, volume_set)
+        for entry in task.history
+        if entry.reason == INTERRUPTED
+    ]
+    if target.engine_down_at_ms:
+        times_ms.append(target.engine_down_at_ms)
+    if target.status is NodeStatus.SUSPECT:
+        times_ms.append(target.status_at_ms)
+    return any(now_ms - at_ms < HICCUP_MS for at_ms in times_ms)
 
 
 def lasting_obstacles(

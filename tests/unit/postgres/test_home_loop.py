@@ -17,6 +17,7 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
 )
+from cube.model.storage.streams import RecordStream, StreamStep
 from cube.postgres.core.commits import Replication, standby_name
 from cube.postgres.home_loop import HomeLoop
 from cube.scheduler.failovers import failover_outlook
@@ -66,6 +67,23 @@ async def test_commits_stop_waiting_if_the_login_fails_but_not_if_the_engine_doe
         not is_released,
         is_released,
     )
+
+
+@pytest.mark.parametrize("code", [FailureCode.ENGINE, FailureCode.NOT_POSTGRES])
+@virtual
+async def test_copy_is_current_until_its_release_if_only_the_engine_was_away(
+    code: FailureCode,
+) -> None:
+    cluster, primary = Streaming(), AsyncMock()
+    cluster.now_ms += 3_600_000
+    refused_ms = cluster.now_ms
+    cluster.do(
+        RecordStream(id=cluster.standby.id, step=StreamStep.REFUSED, failure=VolumeFailure(code))
+    )
+    waiting = Replication(standby_name(cluster.standby.id), 1, 1, 1)
+    primary.replication.return_value = waiting
+    await watch_for_a_while(cluster, primary)
+    assert (cluster.stream.since_ms >= refused_ms) is (code is FailureCode.ENGINE)
 
 
 @virtual
