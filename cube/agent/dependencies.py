@@ -10,6 +10,7 @@ from typing import Protocol
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.state_feed import StateFeed
+from cube.cluster.task_probes import SendProbe
 from cube.gossip.randomness import RandomSource
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
@@ -75,6 +76,7 @@ class Outside:
     remote: RemoteNodes
     drivers: Mapping[str, Driver]
     prober: Prober
+    send_probe: SendProbe
     ports: HostPorts
     launches: LaunchNetworks
     values: StoredValues

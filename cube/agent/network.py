@@ -189,7 +189,7 @@ class NodeNetworking:
         The loop makes no changes until the node has caught up with the log or is known to have been
         removed.
         """
-        await self._loop.run(node.member_states)
+        await self._loop.run(node.task_probes.serving_states)
 
     def loops(self, node: Node) -> Loops:
         own = {

@@ -31,6 +31,7 @@ from cube.cluster.member_list import MemberList, encode_meta
 from cube.cluster.proposer import Proposer
 from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
+from cube.cluster.task_probes import TaskProbes
 from cube.config import Config
 from cube.gossip.swim import Swim
 from cube.manager.autoscale_loop import AutoscaleLoop
@@ -120,6 +121,7 @@ class Node:
         )
         self.gossip = self._make_gossip()
         self._member_list = MemberList(self.gossip, self._measure)
+        self.task_probes = self._make_task_probes()
         self._backups = self._make_backup_loop()
         self.leader_loop = self._make_leader_loop()
         self.voter_loop = self._make_voter_loop()
@@ -174,6 +176,16 @@ class Node:
             rng=outside.rng,
         )
         return GossipLoop(swim, outside.datagrams, outside.time, outside.seal)
+
+    def _make_task_probes(self) -> TaskProbes:
+        return TaskProbes(
+            node_id=self.id,
+            state=self.state,
+            gossip_states=self.member_states,
+            is_leader=lambda: self.log.status().leads,
+            clock=self._outside.clock,
+            send=self._outside.send_probe,
+        )
 
     def _make_backup_loop(self) -> BackupLoop:
         return BackupLoop(
@@ -388,7 +400,11 @@ class Node:
         return self._member_list.is_failing(node_id)
 
     def _new_liveness(self) -> Liveness:
-        return Liveness(node_grace_ms=self._config.cluster.node_grace_ms)
+        return Liveness(
+            node_grace_ms=self._config.cluster.node_grace_ms,
+            agent_grace_ms=self._config.cluster.agent_grace_ms,
+            sign_of_life=lambda node_id: self.task_probes.signs.get(node_id),
+        )
 
     def _heartbeat_target(self) -> str | None:
         """Return the address to send heartbeats to, or None if no heartbeats should be sent.
@@ -462,6 +478,7 @@ class Node:
             "heartbeats": self._heartbeats.run(),
             "leases": self._leases.run(),
             "member_list": self._member_list.run(),
+            "task_probes": self.supervisor.keep_running("task_probes", self.task_probes.run),
             "backups": self._backups.run(),
             **self._measuring.loops(self.proposer),
             "registration": self.registration.run(),

@@ -17,6 +17,7 @@ from cube.agent.network import NodeNetworking
 from cube.agent.runtime.fatal_errors import exit_on_log_failure
 from cube.api.security.auth import Access
 from cube.cluster.adapters.backup_files import BackupFiles
+from cube.cluster.adapters.tcp_probes import send_probe
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.member_addresses import MemberAddresses
@@ -119,6 +120,7 @@ def make_outside(
         remote=remote,
         drivers=drivers,
         prober=SocketProber(),
+        send_probe=send_probe,
         ports=networking.held,
         launches=networking.launches,
         values=base.values,

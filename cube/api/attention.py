@@ -36,7 +36,7 @@ from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
-from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.lifecycle import ANSWERING, NodeStatus, TaskState
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.sessions import one_line
 from cube.model.storage.operations import FailureCode
@@ -218,8 +218,8 @@ def _of_nodes(
             yield Finding(FindingCode.NODE_DOWN, node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
             why = reworded(node.status_reason) if node.is_braked else ""
-            is_planned = is_restarting(node, now_ms)
-            yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_planned)
+            is_benign = is_restarting(node, now_ms) or node.status_reason == ANSWERING
+            yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_benign)
         if dead := _dead_drivers(state, node):
             tasks = state.tasks_of_node(node.id)
             jobs = jobs | {task.job for task in tasks if task.live and task.driver in dead}

@@ -1,7 +1,7 @@
 """The agent's configuration types and defaults, with one struct per section of the file.
 
 Each field is named after its key in the file, plus a unit suffix. For example, `node_grace_ms`
-corresponds to `[cluster] node_grace = "5s"`. cluster.example.toml documents every key, and a test
+corresponds to `[cluster] node_grace = "10s"`. cluster.example.toml documents every key, and a test
 keeps that file in sync with this module.
 """
 
@@ -91,7 +91,8 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     join: tuple[str, ...] = ()
     bootstrap_expect: int = 0
     secret_file: str = ""
-    node_grace_ms: int = 5_000
+    node_grace_ms: int = 10_000
+    agent_grace_ms: int = 70_000
     restart_grace_ms: int = 60_000
     dead_voter_grace_ms: int = 10_000
     write_timeout_ms: int = 5_000

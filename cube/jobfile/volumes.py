@@ -179,7 +179,7 @@ VOLUME = Section(
         help="How long the volume's node must be unreachable before an automatic failover. At "
         f"most {format_duration(FAILOVER_AFTER_MS_MAX)}, and with `max_loss` at least "
         f"{format_duration(FAILOVER_AFTER_MS_MIN)}. For `postgres`, the default is "
-        f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}.",
+        f"{format_duration(POSTGRES_FAILOVER_AFTER_MS)}. The node must also be marked as down.",
         needs='max_loss = "5m"',
         needs_note="`max_loss` or a `postgres` standby",
     ),

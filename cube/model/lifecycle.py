@@ -69,6 +69,8 @@ NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED, 
 
 # The start of the status_reason of a silent node. The length of the silence follows.
 SILENT_FOR = "no heartbeat for"
+# The status_reason of a node whose agent is silent, while all of its tasks answer other nodes.
+ANSWERING = "its agent is silent, but its tasks still answer"
 # The status_reason of a node that reported a running task while it was marked as down.
 REVIVED = "it was down, and its tasks run"
 # The status_reason of a node that a recovery or restore could not remove yet, because of a lease.

@@ -138,7 +138,7 @@ class NetworkLoop:
     async def run(self, gossip: Callable[[], Mapping[NodeId, str]]) -> None:
         """Apply state changes to the network as they occur, and repair external changes.
 
-        `gossip` returns each node's gossip state (MemberList.states).
+        `gossip` returns each node's gossip state (TaskProbes.serving_states).
         """
         await self._may_start.wait()
         pause_s = RETRY_S

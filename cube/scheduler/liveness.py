@@ -8,7 +8,8 @@ down quickly, because declaring a node down restarts its tasks elsewhere.
 - Down: gossip does not report the node alive, and no heartbeat has arrived for node_grace.
   Regardless of gossip, a node is also down after `HEARD_BY_GOSSIP_ONLY_MS` without a heartbeat
   (its disk may be full). If a down node still follows the log, it reports its running tasks and
-  becomes suspect again.
+  becomes suspect again. While its tasks answer (see `signs_of_life`), a node stays suspect, but for
+  no longer than agent_grace.
 - Ready: heartbeats arrive and gossip reports the node alive. Regardless of gossip, a node is also
   ready after GOSSIP_LAG_MS of uninterrupted heartbeats (a firewall may block UDP but not HTTP),
   unless gossip suspects it.
@@ -29,17 +30,21 @@ still a member. Only a command ends membership.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
-from cube.model.lifecycle import BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
+from cube.model.lifecycle import ANSWERING, BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
+from cube.scheduler.signs_of_life import SignOfLife
 
-NODE_GRACE_MS = 5_000  # the default of `node_grace`
+# The default of `node_grace`. It covers a pause of 8 s, and a heartbeat interval on either side.
+NODE_GRACE_MS = 10_000
+AGENT_GRACE_MS = 70_000  # the default of `agent_grace`
+ELECTION_MS = 1_000  # the usual time from a leader's death until the next term begins
 HEARTBEATS_MISSING_MAX = 2  # number of missed heartbeats after which a node is considered suspect
 HEARTBEATS_PER_S_MAX = 50  # each costs the leader about a millisecond
 STRETCH_MAX = 10  # enough for 500 nodes
@@ -127,9 +132,16 @@ def _down(nodes: Mapping[NodeId, Node]) -> list[NodeId]:
 class Liveness:
     """A tracker of node heartbeats during one leadership term."""
 
-    def __init__(self, node_grace_ms: int = NODE_GRACE_MS) -> None:
+    def __init__(
+        self,
+        node_grace_ms: int = NODE_GRACE_MS,
+        agent_grace_ms: int = AGENT_GRACE_MS,
+        sign_of_life: Callable[[NodeId], SignOfLife | None] = lambda _node_id: None,
+    ) -> None:
         self.stretch = 1  # the caller keeps this equal to `heartbeat_stretch`
         self._node_grace_ms = node_grace_ms
+        self._agent_grace_ms = agent_grace_ms
+        self._sign_of_life = sign_of_life
         self._heartbeat_ms = 1000
         self._since_ms = 0
         self._leader: NodeId | None = None
@@ -218,7 +230,8 @@ class Liveness:
             # A new leader keeps the node status that its predecessor set until it has evidence of
             # its own.
             has_evidence = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
-            if status is not node.status or (node.is_braked and has_evidence):
+            has_new_answer = (reason == ANSWERING) != (node.status_reason == ANSWERING)
+            if status is not node.status or (has_evidence if node.is_braked else has_new_answer):
                 changes.append((node_id, status, reason))
         changes.sort(key=lambda change: change[0])
         return self._apply_brake(nodes, changes, mono_ms)
@@ -266,8 +279,14 @@ class Liveness:
         if is_alive and node.status_reason == REVIVED:
             return node.status, node.status_reason
         grace_ms = max(self._grace_ms, HEARD_BY_GOSSIP_ONLY_MS) if is_alive else self._grace_ms
-        if silent_ms >= grace_ms:
+        if last_ms is None and self._known_ms[node.id] == self._since_ms:
+            # The node may be the previous leader, which was already silent during the election.
+            grace_ms -= min(ELECTION_MS, self._node_grace_ms // 10)
+        sign = self._sign_of_life(node.id) if silent_ms < self._agent_grace_ms else None
+        if silent_ms >= grace_ms and (sign is None or mono_ms - sign.at_ms >= self._grace_ms):
             return NodeStatus.DOWN, f"{SILENT_FOR} {format_duration(silent_ms)}"
+        if sign is not None and sign.is_complete:
+            return NodeStatus.SUSPECT, ANSWERING
         if gossip_status not in (GossipStatus.ALIVE, None):
             return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if silent_ms > self._gap_ms:

@@ -40,7 +40,7 @@ volumes:
 
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
-    with new_team(tmp_path, CUBE_CLUSTER_NODE_GRACE="5s") as made:  # the default
+    with new_team(tmp_path, CUBE_CLUSTER_NODE_GRACE="10s") as made:  # the default
         yield made
 
 

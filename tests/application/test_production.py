@@ -125,7 +125,7 @@ class Reader:
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
     require("psql", "pg_dump")
-    with new_team(tmp_path) as made:
+    with new_team(tmp_path, CUBE_CLUSTER_AGENT_GRACE="0s") as made:  # a killed agent is reported
         yield made
 
 

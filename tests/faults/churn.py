@@ -30,7 +30,11 @@ PAUSE_S_MAX = 2.5
 REPORTED_GAP_MIN_S = 0.7
 POLL_INTERVAL_S = 0.02
 _KINDS = {"join": 3, "death": 4, "return": 4, "removal": 2}
-ENVIRONMENT = {"CUBE_CLUSTER_DEAD_VOTER_GRACE": "2s", "CUBE_CLUSTER_NODE_GRACE": "2s"}
+ENVIRONMENT = {
+    "CUBE_CLUSTER_DEAD_VOTER_GRACE": "2s",
+    "CUBE_CLUSTER_NODE_GRACE": "2s",
+    "CUBE_CLUSTER_AGENT_GRACE": "0s",
+}
 
 
 @contextlib.contextmanager

@@ -26,7 +26,7 @@ NODES = 3
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Networked]:
     # Nodes are marked down long before their tasks stop, so only the lease delays a replacement.
-    with networked(NODES, CUBE_CLUSTER_NODE_GRACE="3s") as made:
+    with networked(NODES, CUBE_CLUSTER_NODE_GRACE="3s", CUBE_CLUSTER_AGENT_GRACE="0s") as made:
         yield made
 
 

@@ -523,6 +523,7 @@ def page_at(cluster: Networked, host: int, address: str = "127.0.0.1") -> str:
 def shorten_grace(cluster: Networked) -> None:
     if cluster.environment["CUBE_CLUSTER_NODE_GRACE"] != "3s":
         cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
+        cluster.environment["CUBE_CLUSTER_AGENT_GRACE"] = "0s"
         for agent in cluster.agents:
             agent.kill()
             cluster.start(agent)

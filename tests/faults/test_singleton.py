@@ -28,7 +28,11 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root]
 NODES = 5
 # Nodes are marked down long before their tasks stop, so only the lease prevents two instances from
 # running at once.
-ENVIRONMENT = {"CUBE_DRIVERS_PROCESS_ENABLED": "on", "CUBE_CLUSTER_NODE_GRACE": "1s"}
+ENVIRONMENT = {
+    "CUBE_DRIVERS_PROCESS_ENABLED": "on",
+    "CUBE_CLUSTER_NODE_GRACE": "1s",
+    "CUBE_CLUSTER_AGENT_GRACE": "0s",
+}
 LOST_AFTER, STOP_TIMEOUT = "2s", "3s"
 # The task ignores SIGTERM, so it runs for as long as its lease allows.
 TASK = """

@@ -35,6 +35,7 @@ from cube.model.levels import LEVEL
 from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
+from cube.scheduler.signs_of_life import Probe
 from cube.trust.joining.join import Joiner
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
@@ -228,6 +229,13 @@ class Agent:
     def new_id(self) -> str:
         return f"{self.host.rng.getrandbits(64):016x}"
 
+    async def _send_probe(self, probe: Probe, timeout_s: float) -> bool:
+        source, target = self.host.name, probe.node_id.removeprefix("id-")
+        is_linked = self.network.cut.isdisjoint({(source, target), (target, source)})
+        is_answered = is_linked and probe.task_id in self.network.running(target)
+        await asyncio.sleep(self.network.delay_s(source, target) if is_answered else timeout_s)
+        return is_answered
+
     def _make_dependencies(self, record: NodeRecord) -> Outside:
         host, feed, time = self.host, self.feed, self.time
         leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_synced)
@@ -258,6 +266,7 @@ class Agent:
             remote=self.remote,
             drivers={"process" if self.volumes is None else "docker": self.driver},
             prober=host,
+            send_probe=self._send_probe,
             ports=host,
             launches=LaunchNetworks(
                 node_id=host.node_id, states=feed, loop=None, parent_of=lambda _number: ""

@@ -64,6 +64,7 @@ class Cluster:
         self.network = Network(random.Random(f"network/{seed}"))
         self.network.loops[CLIENT_HOST] = self.main
         self.hosts: dict[str, Host] = {}
+        self.network.running = lambda name: self.hosts[name].running() if name in self.hosts else ()
         self.busy: set[str] = set()  # hosts with a fault or an operation in progress
         self.leaving: set[str] = set()  # hosts that are being removed permanently
         self._host_count = 0  # number of host names used so far

@@ -171,6 +171,10 @@ class HostFaults(Faults):
         others = self.cluster.hosts.keys() - side
         return {link for a in side for b in others for link in ((a, b), (b, a))}
 
+    def host_paused(self, name: str) -> Iterator[None]:
+        for _ in self.agent_frozen(name):
+            yield from self.partition_of_host(name)
+
     def frozen_then_cut_off(self, name: str) -> Iterator[None]:
         """Freeze an agent, and let it wake up behind a partition with its outdated beliefs."""
         for _ in self.agent_frozen(name):

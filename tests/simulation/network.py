@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Container, Coroutine
 from typing import Any, TypeVar
 
 from cube.model.errors import CubeError, OutcomeUnknown, Unavailable
+from cube.model.ids import TaskId
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX
 from cube.ports.remote import Redirected
 from tests.simulation.raft import Member, Wire
@@ -44,6 +45,7 @@ class Network:
         self.loss = 0.0  # probability that a datagram is dropped
         self.loops: dict[str, ProcessLoop] = {}  # event loops of running agents, by host
         self.sockets: dict[str, Datagrams] = {}
+        self.running: Callable[[str], Container[TaskId]] = lambda _host: ()  # the tasks, by host
         self.raft = RaftWire(self)
         self._connected_since_s: dict[tuple[str, str], float] = {}
         # asyncio holds only weak references to tasks

@@ -41,6 +41,7 @@ AFTER_PROMISE_S = 35.0  # a host stays lost for this long after the last promise
 ERROR_S_MAX = 10.0  # the allowed error of a promised time
 HARMLESS_S = 80.0  # longer than any delay of an alarm about tasks or nodes
 HARMLESS_SHARE = 0.25
+PAUSE_S = 8.0  # the longest pause of a host that must raise no alarm
 RECOVERY_S = 900.0  # covers the backoff of failed tasks, and the delay of a repeated all-clear
 
 
@@ -225,6 +226,13 @@ class Team(DatabaseOwner):
         with outage_faults.agent(self.cluster, host):
             await self.observer.watch(self.rng.uniform(1, 6))
 
+    async def host_pause(self, host: Host) -> None:
+        loop = self.cluster.network.loops[host.name]
+        with outage_faults.link(self.cluster, host):
+            loop.pause()
+            await self.observer.watch(PAUSE_S)
+            loop.resume()
+
     async def engine_restart(self, host: Host) -> None:
         fault = self.rng.choice((outage_faults.engine, outage_faults.engine_with_live_restore))
         with fault(self.cluster, host):
@@ -233,7 +241,7 @@ class Team(DatabaseOwner):
 
 HARMLESS = (
     Team.nothing, Team.update, Team.slow_deploy, Team.scaling, Team.agent_restart,
-    Team.engine_restart,
+    Team.engine_restart, Team.host_pause,
 )  # fmt: skip
 
 

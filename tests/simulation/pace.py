@@ -20,6 +20,7 @@ from cube.cluster import (
     member_list,
     state_digests,
     state_repair,
+    task_probes,
 )
 from cube.gossip.settings import GossipSettings
 from cube.manager import leader_loop, voter_loop
@@ -37,6 +38,7 @@ _INTERVALS: tuple[tuple[object, str, float, float], ...] = (
     (state_repair, "POLL_INTERVAL_S", 2.0, 120.0),
     (member_list, "STATS_INTERVAL_S", 30.0, 3_600.0),
     (heartbeats, "HEARTBEAT_S", 1.0, 120.0),
+    (task_probes, "ROUND_S", 1.0, 120.0),
     (registration, "POLL_INTERVAL_S", 60.0, 3_600.0),
     (orphans, "POLL_INTERVAL_S", 60.0, 3_600.0),
     (usage_history, "SAMPLE_INTERVAL_MS", 120_000, 3_600_000),

@@ -1,7 +1,8 @@
 """A scenario that breaks the hosts of databases with `standby = "postgres"`.
 
 postgres_oracle.py checks that no commit is lost. This module checks that commits resume in time
-after a single failure, and that every database is writable and in sync again after any faults.
+after a single failure, that a hiccup changes nothing, and that every database is writable and in
+sync again after any faults.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from cube.model.job import (
     JobSpec,
     MountSpec,
     MountType,
+    PortSpec,
     UpdateOrder,
     UpdatePolicy,
     VolumeOptions,
@@ -39,7 +41,14 @@ from tests.support.postgres import POSTGRES
 
 DATABASES = 3
 # How long commits may wait after the loss of one host. Both allow for an election.
-HOME_LOST_S, STANDBY_LOST_S = 25.0, 12.0
+HOME_LOST_S, STANDBY_LOST_S = 15.0, 12.0
+AGENT_LOST_S = 85.0  # the same, if only the agent is gone for good
+# The longest faults that must change nothing.
+HICCUPS_S = {
+    HostFaults.host_paused: 8.0,
+    HostFaults.agent_frozen: 60.0,
+    HostFaults.agent_killed: 60.0,
+}
 TRAP_CHANCE = 0.4  # that a fault is aimed at a standby that is about to join
 STEP_CHANCE = 0.15  # that any fault is aimed at another step of a standby
 
@@ -60,6 +69,7 @@ class DatabaseOwner(Owner):
             driver=DriverName.DOCKER,
             image="postgres",
             mounts=(MountSpec(MountType.VOLUME, f"/{name}", name),),
+            ports={"sql": PortSpec(target=5432, any_host=True)},
             env={"FAKE_IGNORE_SIGTERM": self.rng.choice("001")},
             update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, min_healthy_ms=0),
         )
@@ -243,6 +253,8 @@ async def run_postgres_scenario(
         for loses_slot in (False, True):
             await faults.late_claim(loses_slot=loses_slot)
             await _settle(cluster, world, owner)
+        await _hiccups(cluster, world, faults, rng)
+        await _settle(cluster, world, owner)
         await _drill(cluster, world, faults, rng)
         await storm([owner], operator, faults, rng, pause_s=(4, 20))
         healed_s = world.now_s
@@ -250,6 +262,27 @@ async def run_postgres_scenario(
         result.settled_s = max(result.settled_s, world.now_s - healed_s)
         result.storm_s += world.now_s - started_s
         result.commands = len(owner.acknowledged) + len(operator.acknowledged)
+
+
+async def _hiccups(
+    cluster: Cluster, world: Databases, faults: HostFaults, rng: random.Random
+) -> None:
+    """Silence homes briefly, and require that every task and every standby's copy is kept."""
+
+    def roles() -> object:
+        standbys = cluster.watch.state.storage.standbys
+        fills = {standby.id: standby.stream and standby.stream.fills for standby in standbys}
+        return dict(world.homes), fills, cluster.touched
+
+    for fault, duration_s in HICCUPS_S.items():
+        name = rng.choice(sorted(set(world.homes.values())))
+        before = roles()
+        with faults.inject(fault, name):
+            await asyncio.sleep(duration_s)
+        await asyncio.sleep(HOME_LOST_S)
+        if roles() != before:
+            cluster.fail(f"{fault.__name__} on {name} changed {before} to {roles()}")
+        cluster.counts["drill: hiccup changed nothing"] += 1
 
 
 async def _drill(
@@ -265,10 +298,12 @@ async def _drill(
             if world.homes[volume] == name or world.committed_s[volume] < began_s + 1:
                 yield f"{volume} has not resumed since the loss of {name}"
 
-    with faults.inject(rng.choice(SILENCES), name):
+    fault = rng.choice(SILENCES)
+    with faults.inject(fault, name):
         others = functools.partial(waiting, world.homes.keys() - moving)
         await wait_for(cluster, others, began_s + STANDBY_LOST_S)
-        await wait_for(cluster, functools.partial(waiting, moving), began_s + HOME_LOST_S)
+        limit_s = AGENT_LOST_S if fault in HICCUPS_S else HOME_LOST_S
+        await wait_for(cluster, functools.partial(waiting, moving), began_s + limit_s)
         cluster.counts[f"drill: commits resumed in {int(world.now_s - began_s):02} s"] += 1
 
 

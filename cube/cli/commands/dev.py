@@ -290,8 +290,9 @@ def _resource_share_env(nodes: int) -> dict[str, str]:
     return {
         "CUBE_NODE_CPU": f"{1000 * cores // nodes / 1000:.3f}",
         "CUBE_NODE_MEMORY": str(pages * page_bytes // nodes),
-        # Disable the restart grace period, so that a user who stops an agent immediately sees what
+        # Disable these grace periods, so that a user who stops an agent immediately sees what
         # happens to its tasks.
+        "CUBE_CLUSTER_AGENT_GRACE": "0s",
         "CUBE_CLUSTER_RESTART_GRACE": "0s",
     }
 

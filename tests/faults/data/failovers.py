@@ -50,6 +50,8 @@ _ENVIRONMENT = {
     "CUBE_DRIVERS_DOCKER_ENABLED": "on",
     "CUBE_NETWORK_INTERFACE": INTERFACE,
     "CUBE_GC_DISK_FREE_MIN": "8MiB",  # the disks are small
+    # Fences are hardest when the old tasks still run at the moment that their node is given up.
+    "CUBE_CLUSTER_AGENT_GRACE": "0s",
 }
 _SETTINGS = ("min_wal_size=32MB", "max_wal_size=32MB", "shared_buffers=8MB", "autovacuum=off")
 _PRINT_LEDGER = f"""rm -f {DATA}/postmaster.pid

@@ -183,7 +183,8 @@ class Bank:
 @contextlib.contextmanager
 def bank(database: Database) -> Iterator[Bank]:
     """Yield a new cluster whose database is under load. Print the agents' logs on failure."""
-    with networked(len(HOSTS), CUBE_CLUSTER_NODE_GRACE=f"{NODE_GRACE_S}s") as cluster:
+    graces = {"CUBE_CLUSTER_NODE_GRACE": f"{NODE_GRACE_S}s", "CUBE_CLUSTER_AGENT_GRACE": "0s"}
+    with networked(len(HOSTS), **graces) as cluster:
         for host in HOSTS:
             import_image(cluster.network.engine(host), database.service["image"])
         file = cluster.directory / "compose.yaml"

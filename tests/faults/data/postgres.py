@@ -197,7 +197,7 @@ def new_bank(directory: Path, disk_mb: int = 0, **variables: str) -> Iterator[Ba
     With `disk_mb`, each host keeps its volumes on a disk of that size.
     """
     require("apt-get", "docker", "psql", "restic", "rsync")
-    with empty_hosts(3, CUBE_CLUSTER_NODE_GRACE="5s", **variables) as cluster:
+    with empty_hosts(3, CUBE_CLUSTER_NODE_GRACE="10s", **variables) as cluster:
         for number in (1, 2, 3) if disk_mb else ():
             cluster.network.add_volumes_disk(number, disk_mb)
         cluster.form(3)

@@ -122,7 +122,7 @@ def standby_dies(strike: Strike) -> None:
 
 def home_is_cut_off(strike: Strike) -> None:
     with strike.cut(strike.home):
-        strike.pause(4, 12)
+        strike.pause(9, 17)
 
 
 def link_breaks(strike: Strike) -> None:
@@ -132,13 +132,14 @@ def link_breaks(strike: Strike) -> None:
 
 
 def agent_freezes(strike: Strike) -> None:
+    """Freeze an agent, sometimes until its node is given up although its server still runs."""
     with strike.frozen(strike.rng.choice([strike.home, strike.target])):
-        strike.pause(4, 12)
+        strike.pause(*strike.rng.choice([(4, 20), (69, 77)]))
 
 
 def agent_crashes_in_failover(strike: Strike) -> None:
     with strike.dead(strike.home):
-        strike.pause(5, 8)
+        strike.pause(10, 13)
         strike.crash_agent(strike.target)
         strike.bank.wait_for_commit()
 
@@ -146,7 +147,7 @@ def agent_crashes_in_failover(strike: Strike) -> None:
 def both_die(strike: Strike) -> None:
     first, second = strike.rng.sample([strike.home, strike.target], 2)
     strike.bank.pull_plug(first)
-    strike.pause(0, 9)
+    strike.pause(0, 14)
     with strike.dead(second):
         strike.pause(0, 1)
     strike.pause(0, 8)

@@ -6,12 +6,14 @@ import contextlib
 import io
 import random
 import re
+import signal
 import time
 from collections.abc import Iterator
 
 import docker
 import pytest
 
+from cube.scheduler.liveness import NODE_GRACE_MS
 from tests.application.base_images import POSTGRES, import_image
 from tests.application.newest_postgres import IMAGES, NEWEST, VOLUME_PATH
 from tests.faults.cluster import Agent
@@ -149,12 +151,34 @@ def test_commits_go_on_without_the_standby_but_its_stale_copy_is_not_promoted(ba
         bank.wait_for_commit()
         print(f"commits stalled for {bank.longest_gap_s(began):.1f} s")
         assert not bank.volume()["standby"]["in_sync"]
-        home.kill()  # so that the standby cannot rejoin
+        bank.pull_plug(home)  # so that the standby cannot rejoin
         bank.power_on(target)
         bank.wait("the home is down", lambda: bank.volume().get("node_status") == "down")
         assert not bank.volume()["standby"]["automatic"]
-        bank.team.cluster.wait_ready(bank.team.cluster.start(home))
+        bank.power_on(home)
         assert bank.wait_until_in_sync()[0] == home
+    bank.check_ledger()
+
+
+def test_database_keeps_its_role_and_commits_while_only_its_agent_is_frozen(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    filled = fills(target)
+
+    def has_outlasted_node_grace() -> bool:
+        node = target.try_get(f"/v1/nodes/{home.name}") or {}
+        assert node.get("status") != "down"
+        return time.monotonic() - began > 2 * NODE_GRACE_MS / 1000
+
+    with bank.writing():
+        began = time.monotonic()
+        home.signal(signal.SIGSTOP)
+        try:
+            bank.wait("a dead host would have been given up", has_outlasted_node_grace)
+            bank.wait_for_commit()
+        finally:
+            home.signal(signal.SIGCONT)
+    assert bank.wait_until_in_sync()[:2] == (home, target)
+    assert fills(target) == filled
     bank.check_ledger()
 
 

@@ -54,7 +54,7 @@ def test_default_config_has_expected_ports_and_timeouts() -> None:
     bind = BindSection(advertise="127.0.0.1")
     assert Config(bind=bind) == DEFAULT
     assert (bind.http, bind.raft, bind.gossip) == (7700, 7701, 7702)
-    assert (DEFAULT.cluster.node_grace_ms, DEFAULT.cluster.dead_voter_grace_ms) == (5_000, 10_000)
+    assert (DEFAULT.cluster.node_grace_ms, DEFAULT.cluster.dead_voter_grace_ms) == (10_000, 10_000)
     assert (DEFAULT.cluster.write_timeout_ms, DEFAULT.raft.voters) == (5_000, 5)
     assert DEFAULT.scheduler.policy is PlacementPolicy.EPVM
     assert not DEFAULT.insecure

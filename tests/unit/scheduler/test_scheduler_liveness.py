@@ -11,17 +11,19 @@ import pytest
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
-from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
+from cube.model.lifecycle import ANSWERING, BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.storage.standbys import Standby
 from cube.scheduler.liveness import (
     GOSSIP_LAG_MS,
     HEARD_BY_GOSSIP_ONLY_MS,
+    NODE_GRACE_MS,
     Liveness,
     Verdict,
     brake_warning,
     heartbeat_stretch,
     heartbeat_stretch_of,
 )
+from cube.scheduler.signs_of_life import SignOfLife
 from tests.support.builders import facts
 
 READY, SUSPECT, DOWN = NodeStatus.READY, NodeStatus.SUSPECT, NodeStatus.DOWN
@@ -31,8 +33,9 @@ LEADER = NodeId("id-n0")
 class World:
     """A cluster led by n0 that applies the result of each liveness check to its node statuses."""
 
-    def __init__(self, count: int) -> None:
-        self.liveness = Liveness()
+    def __init__(self, count: int, node_grace_ms: int = 5_000) -> None:
+        self.signs: dict[NodeId, SignOfLife] = {}
+        self.liveness = Liveness(node_grace_ms, sign_of_life=self.signs.get)
         self.now_ms = 1_000_000
         self.liveness.leader_since(self.now_ms, LEADER)
         self.nodes = {}
@@ -57,7 +60,10 @@ class World:
         for node_id, status, reason in verdict.changes:
             before = self.nodes[node_id]
             assert (before.status, before.status_reason) != (status, reason)
-            assert before.status is not status or BRAKED in (before.status_reason, reason)
+            assert before.status is not status or {BRAKED, ANSWERING} & {
+                before.status_reason,
+                reason,
+            }
             self.set(int(node_id.removeprefix("id-n")), status, reason)
         if verdict.brake:
             self.brakes.append(verdict.brake)
@@ -76,6 +82,47 @@ class World:
         for number in numbers:
             self.beating.discard(NodeId(f"id-n{number}"))
             self.gossip[NodeId(f"id-n{number}")] = gossip
+
+    def answer(self, number: int, seconds: int, *, is_complete: bool = True) -> None:
+        """Advance the clock while the node's tasks answer."""
+        for _ in range(seconds):
+            self.signs[NodeId(f"id-n{number}")] = SignOfLife(self.now_ms, is_complete)
+            self.run(1_000)
+
+
+def test_host_that_pauses_for_8_s_between_two_heartbeats_is_not_marked_down() -> None:
+    world = World(3, NODE_GRACE_MS)
+    world.run(10_000)
+    world.kill(1)
+    world.run(750 + 8_000 + 1_000)
+    assert world.status(1) is SUSPECT
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_node_whose_tasks_answer_keeps_them_for_a_minute_but_not_for_ever(
+    is_complete: bool,
+) -> None:
+    world = World(3, NODE_GRACE_MS)
+    world.run(10_000)
+    world.kill(1)
+    world.answer(1, 65, is_complete=is_complete)
+    assert world.status(1) is SUSPECT
+    assert (world.nodes[NodeId("id-n1")].status_reason == ANSWERING) is is_complete
+    world.answer(1, 10, is_complete=is_complete)
+    assert world.status(1) is DOWN
+
+
+def test_host_that_dies_after_its_agent_is_down_one_grace_period_after_its_last_answer() -> None:
+    world = World(3, NODE_GRACE_MS)
+    world.run(10_000)
+    world.kill(1)
+    world.answer(1, 20)
+    world.answer(1, 1, is_complete=False)
+    world.run(8_000)
+    assert world.status(1) is SUSPECT
+    assert world.nodes[NodeId("id-n1")].status_reason != ANSWERING
+    world.run(1_000)
+    assert world.status(1) is DOWN
 
 
 def test_nodes_of_a_healthy_cluster_stay_ready() -> None:
@@ -170,7 +217,7 @@ def test_new_leader_measures_how_long_nodes_have_been_silent_from_the_time_of_it
     world.run(60_000)
     world.kill(1)
     world.liveness.leader_since(world.now_ms, LEADER)
-    world.run(4_750)
+    world.run(4_250)  # the election counts as a tenth of the grace period
     assert world.status(1) is SUSPECT
     world.run(500)
     assert world.status(1) is DOWN

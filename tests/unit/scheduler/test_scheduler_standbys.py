@@ -118,8 +118,8 @@ def wait(cluster: StandbyCluster, duration_ms: int) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "blocker"),
     [
-        (lambda cluster: wait(cluster, 35_000), None, None),
-        (lambda cluster: wait(cluster, 35_001), None, Blocker.TOO_OLD),
+        (lambda cluster: wait(cluster, 40_000), None, None),
+        (lambda cluster: wait(cluster, 40_001), None, Blocker.TOO_OLD),
         (lambda cluster: cluster.submit(database(options=MANUAL)), None, Blocker.NO_MAX_LOSS),
         (lambda cluster: cluster.remove_node("b"), None, Blocker.NO_COPY),
         (lambda cluster: cluster.do(c.StopJob("db")), None, Blocker.NOT_NEEDED),
@@ -159,7 +159,7 @@ def test_second_automatic_failover_waits_for_the_first_to_be_acknowledged() -> N
     cluster.down("b")
     assert outlook(cluster, "b") == Outlook(Blocker.UNACKNOWLEDGED, "first1")
     cluster.do(AcknowledgeFailover("first1"))
-    assert outlook(cluster, "b") == Outlook(at_ms=cluster.now_ms + 55_000)
+    assert outlook(cluster, "b") == Outlook(at_ms=cluster.now_ms + 50_000)
 
 
 @pytest.mark.parametrize(("after_ms", "due_ms"), [(60_000, 60_000), (10_000, LEASE_MS)])

@@ -185,7 +185,7 @@ async def test_plan_lose_without_a_node_lists_each_host_and_fails_if_a_job_stays
                 "  stays up    blog/web, shop/web",
                 "",
                 "if n2 dies:",
-                "  comes back  blog/web after about 6s",
+                "  comes back  blog/web after about 11s",
                 "              fix: to avoid downtime, set groups.web.count to 2",
                 "  stays up    shop/web, wiki/web",
                 "",
