@@ -102,6 +102,11 @@ class HostsWithEngines(Hosts):
                 subprocess.run(args, check=False, capture_output=True)
         _output(*self.wrap(number, ["nft", "flush", "ruleset"]))
 
+    def pids(self, number: int) -> set[int]:
+        """Return the host's processes, including those of its containers."""
+        found = set(map(int, _output("ip", "netns", "pids", self._namespace(number)).split()))
+        return {pid for ancestor in found for pid in _family(ancestor)}
+
     def wrap(self, number: int, command: list[str]) -> list[str]:
         return super().wrap(number, ["env", f"DOCKER_HOST={self.engine(number)}", *command])
 
@@ -113,6 +118,14 @@ class HostsWithEngines(Hosts):
             _kill_all(self._namespace(number))
         shutil.rmtree(self._homes, ignore_errors=True)
         super().close()
+
+
+def _family(pid: int) -> Iterator[int]:
+    yield pid
+    with contextlib.suppress(OSError):  # it has just ended
+        for path in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in path.read_text().split():
+                yield from _family(int(child))
 
 
 def _kill_all(namespace: str) -> None:
