@@ -15,6 +15,7 @@ import os
 import random
 import signal
 import socketserver
+import string
 import subprocess
 import threading
 import time
@@ -29,6 +30,7 @@ from tests.e2e.harness import Json, wait_for
 from tests.faults import observer
 from tests.faults.data import histories
 from tests.faults.data.comparison import Observed, Outages
+from tests.faults.data.databases import connect
 from tests.faults.data.histories import COMPOSE_HOST, CUBE_HOSTS, MOUNTS, READY, Record
 from tests.faults.networked import SERVER, Networked, add_server, ask, empty_hosts
 from tests.faults.networks import CLIENTS
@@ -46,6 +48,7 @@ LATE_ALARM_S = 5  # how long a notification may take to arrive
 RECOVERY_S_MAX = 90  # a service that is down for longer is taken to need a person
 # This is longer than three health checks of some services, and ends just after a check of others.
 SLOW_START_S = 12
+UPGRADE_S = 25  # long enough to be unhealthy for the ten seconds that Cube watches a new task
 # Docker restarts a failing container for the seventh time after about 16 s, and for the eighth after
 # about 30 s. A return close to either would leave it to chance which side has to wait.
 AWAY_S = 23
@@ -64,7 +67,7 @@ touch /{READY}; server 80 $REVISION abrupt & wait
 """
 # Like Alembic, this fails if the schema is newer than the newest that it knows.
 MIGRATION = "[ ! -e /schema/$((SCHEMA + 1)) ] && sleep 1 && touch /schema/$SCHEMA"
-UPGRADE = f"touch /named/upgrading; pause {SLOW_START_S}; rm /named/upgrading"
+UPGRADE = f"touch /named/upgrading; pause {UPGRADE_S}; rm /named/upgrading"
 _ENGINE = ("--no-live-restore", "--net", "stock")  # as Docker's packages install it
 
 
@@ -431,7 +434,7 @@ def _definition(service: Service, port: int) -> Json:
     """Return the service's entry in the compose file, which has no settings for Cube."""
     environment = {"NAME": service.name, "REVISION": str(service.revision)}
     definition: Json = {
-        "image": SERVER,
+        "image": service.name.rstrip(string.digits),
         "command": ["sh", "-c", PROGRAM.replace("$", "$$")],
         "environment": environment,
         "ports": [f"{port}:80"],
@@ -488,6 +491,9 @@ def two_sides() -> Iterator[tuple[Networked, Inbox]]:
         restart_engines(cluster)
         for host in (*CUBE_HOSTS, COMPOSE_HOST):
             add_server(cluster.network.engine(host))
+            with connect(cluster.network.engine(host)) as client:
+                for shape in (DATABASE, *_SHAPES):  # or Cube would update them in turn, as peers
+                    client.tag(SERVER, shape.name)
         cluster.form(len(CUBE_HOSTS))
         with cluster.network.outside():
             inbox = stack.enter_context(webhook(CLIENTS))
