@@ -2,8 +2,9 @@
 
 Each check starts with a grace period, which lasts until its first success but at most
 max(start_period, interval). During that period, the check runs every half second and failures do
-not count. A task that becomes ready is therefore detected within half a second, and a slow task
-fails no sooner than it would at the normal interval. A check that could not be run counts as
+not count. Until the check is healthy or unhealthy, each failure that counts is followed by another
+interval of grace. A task that becomes ready is therefore detected within half a second, and a slow
+task fails no sooner than it would at the normal interval. A check that could not be run counts as
 neither success nor failure.
 
 An image's built-in health check is run by the Docker engine. It applies only to services that
@@ -52,7 +53,7 @@ class CheckState(msgspec.Struct):
     token: int = 0
     successes: int = 0  # number of consecutive successes
     failures: int = 0  # number of consecutive failures, excluding those during the grace period
-    message: str = ""  # message of the last failure
+    message: str = ""  # message of the last failure that counted
     early_until_ms: int = 0
     is_early: bool = False  # whether the last result arrived before `early_until_ms`
 
@@ -84,9 +85,11 @@ class CheckState(msgspec.Struct):
                 self.status = Health.HEALTHY
         else:
             self.successes = 0
-            self.message = message
             if now_ms >= self.grace_until_ms:
                 self.failures += 1
+                self.message = message
+                if self.status is Health.UNKNOWN:
+                    self.grace_until_ms = now_ms + self.spec.interval_ms
             if self.failures >= self.spec.unhealthy_after:
                 self.status = Health.UNHEALTHY
         self.due_ms = now_ms + self._pause_ms(now_ms, probe_start_ms)

@@ -203,6 +203,22 @@ def test_extra_probes_before_the_first_interval_do_not_count_as_failures() -> No
     assert state.status is Health.UNHEALTHY
 
 
+@pytest.mark.parametrize("start_period_ms", [0, 45_000])
+@pytest.mark.parametrize("ready_ms", [200, 30_200, 46_000, 61_000, 89_000])
+def test_slow_starter_is_healthy_within_half_a_second_whatever_the_interval(
+    start_period_ms: int, ready_ms: int
+) -> None:
+    spec = check(interval_ms=30_000, start_period_ms=start_period_ms)
+    state = fresh_checks(builders.group(checks=(spec,)), 0)["c"]
+    now_ms = 0
+    while state.status is Health.UNKNOWN:
+        now_ms = state.due_ms
+        state.on_result(now_ms >= ready_ms, "no", now_ms, 500)
+    assert state.status is Health.HEALTHY
+    assert now_ms - ready_ms <= 500
+    assert state.due_ms == now_ms + 30_000
+
+
 def test_check_becomes_healthy_only_after_enough_consecutive_passes() -> None:
     state = fresh_checks(builders.group(checks=(check(healthy_after=3),)), 0)["c"]
     for answer in (True, True, False, True, True):
@@ -214,9 +230,9 @@ def test_check_becomes_healthy_only_after_enough_consecutive_passes() -> None:
 
 def test_health_check_reports_becoming_unhealthy_only_once_and_can_recover() -> None:
     state = CheckState(check(unhealthy_after=2), due_ms=0, grace_until_ms=0)
-    turned = [state.on_result(False, "no", n, 500) for n in range(4)]
+    turned = [state.on_result(False, "no", n * 10_000, 500) for n in range(4)]
     assert turned == [False, True, False, False]
-    state.on_result(True, "", 5, 500)
+    state.on_result(True, "", 40_000, 500)
     assert state.status is Health.HEALTHY
 
 
