@@ -48,6 +48,7 @@ from cube.scheduler.failures import FLAP_WINDOW_MS
 from cube.scheduler.why.standbys import describe_outlook, running_failover, standby_problem
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certified_names import names_of, reported_groups
+from cube.sites.core.failing_sites import failing_site_findings
 from cube.sites.core.floating_status import address_findings
 from cube.sites.core.record_status import has_troubled_name, record_findings
 
@@ -63,6 +64,7 @@ REPLACED_RUNS_MIN = 3  # runs in a row that were replaced before they finished
 # These warnings describe planned work, a choice or the cluster's size, so they are only notes.
 EXPECTED_TOPICS = frozenset(
     {Topic.VOTERS, Topic.RESTARTS, Topic.CA_ROTATION, Topic.RELEASES, Topic.JOIN_TOKENS}
+    | {Topic.EMPTIED_VOLUMES}
 )
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
@@ -92,6 +94,7 @@ def findings(
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
         *site_findings(state),
+        *failing_site_findings(state),
         *record_findings(state),
         *address_findings(state),
         *_of_standbys(state, now_ms),
@@ -339,6 +342,8 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
         if has_failed and one.version in (newest.version, newest.rolls_back):
             why = reworded(one.message)
             yield Finding(FindingCode.ROLLOUT_FAILED, job.name, "", one.version, why)
+    if newest.resumes:
+        yield Finding(FindingCode.ROLLOUT_PAUSED, job.name, "", newest.version, newest.message)
     if not newest.is_open:
         return
     for name in filter(job.is_gated, job.spec.groups):

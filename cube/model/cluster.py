@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 import msgspec
 
 from cube.model.autoscaling import ScaleDecision
+from cube.model.checkouts import Checkout
 from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.derived import once_per_change
@@ -37,6 +38,7 @@ from cube.model.network.floating import NO_LEASE, AddressLease, AddressReport
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Lookup
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
+from cube.model.network.site_reports import SiteReport
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.parsing.addresses import with_host
@@ -131,6 +133,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     local: str = ""  # the host's own address if it is behind NAT; read it through `local_host`
     public: str = ""  # the value of --public; read it through `public_host`
     floating: AddressReport | None = None  # None while there is no floating address
+    sites: tuple[SiteReport, ...] = ()  # only those that fail on some node
 
     @property
     def local_host(self) -> str:
@@ -244,6 +247,8 @@ class JobVersion(msgspec.Struct, frozen=True):
     - `origin`: where the version came from (model.origin); empty if unknown.
     - `edits`: the paths that `cube update` changed relative to the submitted file.
     - `platforms`: the platforms of external images by reference, if they were looked up.
+    - `checkout`: the variables and files that a compose file was deployed with, if they are known.
+    - `is_rollback`: True if it restores a stable version, whose one-shot groups have already run.
     """
 
     version: int
@@ -264,6 +269,8 @@ class JobVersion(msgspec.Struct, frozen=True):
     # cube.model.proxy_trust).
     approved: bool = False
     platforms: dict[str, tuple[str, ...]] = {}
+    checkout: Checkout | None = None
+    is_rollback: bool = False
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -371,6 +378,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         if base is None or group not in base.groups:
             return False
         return not self.same_container(group, newest.from_version, newest.version)
+
+    def awaits_first_health(self, task: Task) -> bool:
+        """Return True if the task belongs to an update in progress and has never been healthy.
+
+        Such a task may be upgrading its data, so its failing checks must not stop it.
+        """
+        newest = self.deployment
+        if newest is None or not (newest.is_open and newest.may_go_back):
+            return False
+        is_new = task.version > newest.from_version
+        return is_new and task.live and not (task.serving or task.has_lost_health)
 
     def entry_of(self, version: int) -> JobVersion | None:
         for entry in reversed(self.versions):
@@ -563,6 +581,12 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         job = self.jobs.get(task.job_id)
         entry = None if job is None else job.entry_of(task.version)
         return {} if entry is None else entry.uses
+
+    def checkout_of(self, task: Task) -> Checkout:
+        """Return what is known about the checkout from which the task's version was deployed."""
+        job = self.jobs.get(task.job_id)
+        entry = None if job is None else job.entry_of(task.version)
+        return (entry and entry.checkout) or Checkout()
 
     def digest_for(self, task: Task) -> str:
         """Return the digest of the task's image, or "" if it is not known yet."""

@@ -24,6 +24,7 @@ class FindingCode(enum.StrEnum):
     FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
     FAILED_OVER = "failed_over"  # the volume; `name` is its id, and `number` 1 if lossless
     SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
+    SITE_FAILING = "site_failing"  # the job; `name` lists the sites
     FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
     ENGINE_DOWN = "engine_down"  # the node
     DISK_FULL = "disk_full"  # the node
@@ -31,6 +32,7 @@ class FindingCode(enum.StrEnum):
     TASKS_FAILING = "tasks_failing"  # the job
     JOB_FAILED = "job_failed"  # the job
     ROLLOUT_FAILED = "rollout_failed"  # the job; `number` is the version
+    ROLLOUT_PAUSED = "rollout_paused"  # the job; `number` is the version
     RUN_FAILED = "run_failed"  # the cron job; `number` is the run
     RUN_STUCK = "run_stuck"  # the cron job; `number` is the run
     TASKS_UNPLACED = "tasks_unplaced"  # the job
@@ -59,6 +61,7 @@ class Topic(enum.StrEnum):
     RESTARTS = "restarts"
     STATE_COPIES = "state_copies"
     LOST_VOLUMES = "lost_volumes"
+    EMPTIED_VOLUMES = "emptied_volumes"
     STANDBYS = "standbys"
     VOLUME_BACKUPS = "volume_backups"
     DRIVERS = "drivers"
@@ -199,9 +202,10 @@ def describe(finding: Finding) -> Description:
             return Description(summary, detail, f"cube logs {subject}", job[1])
         case FindingCode.JOB_FAILED:
             return Description(f"{subject} failed", detail, *job)
-        case FindingCode.ROLLOUT_FAILED:
+        case FindingCode.ROLLOUT_FAILED | FindingCode.ROLLOUT_PAUSED:
+            state = "failed" if finding.code is FindingCode.ROLLOUT_FAILED else "is paused"
             logs = f"cube logs {subject} --version {number}"
-            return Description(f"{subject} v{number} failed", detail, logs, job[1])
+            return Description(f"{subject} v{number} {state}", detail, logs, job[1])
         case FindingCode.RUN_FAILED:
             summary = f"run {number} of {subject} failed"
             return Description(summary, detail, f"cube logs {subject}", job[1])
@@ -230,6 +234,7 @@ def describe(finding: Finding) -> Description:
 _ReachCode = Literal[
     FindingCode.FLOATING_ADDRESS,
     FindingCode.SITE_DOWN,
+    FindingCode.SITE_FAILING,
     FindingCode.SITE_AT_RISK,
     FindingCode.SITE_ON_ONE_NODE,
     FindingCode.DNS_FAILED,
@@ -250,6 +255,9 @@ def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
             verb = f"and {plural(number - 1, 'other name')} point" if number > 1 else "points"
             summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
             return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
+        case FindingCode.SITE_FAILING:
+            summary = f"all requests for {finding.name} fail"
+            return Description(summary, detail, f"cube logs {subject}", f"jobs/{subject}")
         case FindingCode.DNS_FAILED:
             summary = f"the DNS records of {finding.name} cannot be updated"
             return Description(summary, detail, "cube dns ls", "cluster")

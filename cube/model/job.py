@@ -274,10 +274,13 @@ class CheckSpec(msgspec.Struct, frozen=True):
     on_failure: OnCheckFailure = OnCheckFailure.RESTART
 
 
+RESTARTS_UNLIMITED = 1_000_000  # the highest value of `attempts`, which no task can reach
+
+
 class RestartPolicy(msgspec.Struct, frozen=True):
     """The policy for restarting a task on the same node.
 
-    The delay starts at `delay_ms` and doubles up to `max_delay_ms`.
+    The delay starts at `delay_ms` and doubles up to `max_delay_ms`. A run of ten seconds resets it.
     """
 
     policy: RestartCondition = RestartCondition.ALWAYS
@@ -505,6 +508,10 @@ class GroupSpec(msgspec.Struct, frozen=True):
         prefix, colon, group = self.docker.network_mode.partition(":")
         return group if colon and prefix == PARTNER_MODE else ""
 
+    def changes_checks_of(self, old: GroupSpec) -> bool:
+        """Return True if a task that served as `old` must show again that it serves."""
+        return self.checks != old.checks or bool(self.ingress and not old.ingress)
+
     @property
     def forbids_overlap(self) -> bool:
         """Return True if a slot's old and new tasks cannot run at the same time.
@@ -518,6 +525,11 @@ class GroupSpec(msgspec.Struct, frozen=True):
             or any(mount.is_sticky for mount in self.mounts)
             or any(mount.is_network and not mount.read_only for mount in self.mounts)
         )
+
+    @property
+    def has_clients(self) -> bool:
+        """Return True if the group's ports, sites or checks show that its tasks are servers."""
+        return bool(self.ports or self.ingress or self.checks)
 
     @property
     def is_replicated(self) -> bool:

@@ -6,6 +6,7 @@ import enum
 
 import msgspec
 
+from cube.model.checkouts import Checkout
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
@@ -106,7 +107,8 @@ class LaunchCopy(msgspec.Struct, frozen=True):
     """The engine volume that holds a named volume's data. See cube.model.storage.operations.
 
     If `must_exist` is True, the driver must not create the volume or fill it with the image's
-    files. No task starts if it holds less than `expected`. `target` is set for an anonymous volume.
+    files. No task starts if it holds less than `expected`. `target` is set for an anonymous volume,
+    which is mounted only if the image or `docker.volumes` declares that path.
     """
 
     engine_name: str
@@ -154,6 +156,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # application; see App.claimed.
     volume_claims: dict[str, str] = {}
     volume_copies: dict[str, LaunchCopy] = {}  # by volume name; use copy_of()
+    checkout: Checkout = Checkout()  # says which copied files may be deleted
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
@@ -181,6 +184,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
     # the stopped task whose files this one takes over, as after `docker compose stop` and `start`
     resumes: TaskId = TaskId("")
+    follows: TaskId = TaskId("")  # the slot's ended task, whose scratch volumes this one takes over
 
     def copy_of(self, volume: str) -> LaunchCopy:
         """Return the engine volume that currently holds a named volume's data.

@@ -42,7 +42,7 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
         if slash and job_name != job.name and _problem(state, job, group, name) is not None:
             return None
         for task in () if other is None else _tasks.of(state, other, group_name):
-            if task.live and task.serving:
+            if task.live and task.is_up:
                 latest_ms = max(latest_ms, task.serving_since_ms)
             elif name in group.depends_on_started:
                 latest_ms = max(latest_ms, task.created_at_ms)
@@ -111,15 +111,11 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
         case JobType.CRON:
             return f"job {other.name} is a cron job and is never healthy"
         case JobType.BATCH:
-            done = {
-                task.slot for task in tasks if completed_by_itself(task) and up_to_date(other, task)
-            }
-            if spec.one_shot:
-                done = _still_done(other, tasks, done)
+            done = {task.slot for task in _completed(other, spec, tasks)}
             shortfall = _shortfall("completed", sum(slot < spec.count for slot in done), spec.count)
             return shortfall and shortfall + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
-            slots = {task.slot for task in tasks if task.live and task.serving}
+            slots = {task.slot for task in tasks if task.live and task.is_up}
             # The tasks that an autoscaled group has added may be starting or have no room.
             needed = spec.autoscale.min if spec.autoscale else spec.count
             healthy = min(needed, sum(slot < spec.count for slot in slots))
@@ -135,15 +131,15 @@ def _has_started(task: Task, group: GroupSpec) -> bool:
     return bool(task.started_at_ms) or task.exit_code is not None or task.attempt > 1
 
 
-def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
-    """Return the subset of `slots` that still count as completed.
-
-    A slot no longer counts if a task of another version has completed in it more recently.
-    """
+def _completed(job: Job, group: GroupSpec, tasks: list[Task]) -> list[Task]:
+    """Return the completed tasks of the slots that need not run again for the newest version."""
+    completed = [task for task in tasks if completed_by_itself(task)]
+    if not group.one_shot:
+        return [task for task in completed if up_to_date(job, task)]
     by_slot: dict[int, list[Task]] = {}
-    for task in tasks:
+    for task in completed:
         by_slot.setdefault(task.slot, []).append(task)
-    return {slot for slot in slots if has_run_once(job, by_slot[slot])}
+    return [task for task in completed if has_run_once(job, by_slot[task.slot])]
 
 
 def _last_failure(job: Job, tasks: list[Task]) -> str:
@@ -169,10 +165,10 @@ def _everywhere_problem(
     if not spec.one_shot:
         if not live:
             return "none of its tasks is running yet"
-        return _shortfall("healthy", sum(task.serving for task in live), len(live))
+        return _shortfall("healthy", sum(task.is_up for task in live), len(live))
     suitable = filters.nodes_of_everywhere(state, job, spec, tasks)
     wanted = {node.id for node in suitable if node.accepts_tasks}
-    done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
+    done = {task.node_id for task in _completed(job, spec, tasks)}
     if not wanted:
         return "no node can run it yet"
     return _shortfall("completed", len(wanted & done), len(wanted))

@@ -30,7 +30,7 @@ from cube.model.storage.operations import OperationStep
 from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volume_contents import launch_copies, resumed_by
+from cube.model.volume_contents import launch_copies, preceded_by, resumed_by
 from cube.model.volume_sets import may_freeze
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -50,6 +50,7 @@ from cube.worker.core.launch import with_app_limits
 from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
 from cube.worker.core.reports import is_reflected
+from cube.worker.core.site_ports import site_address
 from cube.worker.drains import drain, is_last
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
@@ -176,7 +177,9 @@ class WorkerLoop:
     @functools.cached_property
     def _listening(self) -> ListeningWatch:
         tell = self._inputs.put_nowait
-        return ListeningWatch(self._drivers, self._states, self._clock, tell, self._spawn)
+        return ListeningWatch(
+            self._drivers, self._prober, self._states, self._clock, tell, self._spawn
+        )
 
     async def open(self) -> None:
         """Try to open all drivers. run() retries those that fail.
@@ -570,6 +573,8 @@ class WorkerLoop:
             case do.Prepare():
                 launch = self._networks.complete(instruction.launch)
                 launch = with_app_limits(launch, self._states.state.apps)
+                if self._volumes is not None and launch.volume_claims:
+                    launch = await self._volumes.before_launch(launch, is_start=False)
                 return await driver.prepare(self._values.with_login(launch))
             case do.Start():
                 return await self._start(driver, instruction)
@@ -595,7 +600,14 @@ class WorkerLoop:
         state = self._states.state
         launch = with_app_limits(instruction.launch, state.apps)
         if task := state.tasks.get(launch.task_id):
-            launch = msgspec.structs.replace(launch, resumes=resumed_by(state, task))
+            launch = msgspec.structs.replace(
+                launch,
+                resumes=resumed_by(state, task),
+                follows=preceded_by(state, task),
+                checkout=state.checkout_of(task),
+            )
+        if self._volumes is not None:
+            launch = await self._volumes.before_launch(launch, is_start=True)
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)
@@ -693,7 +705,11 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))
     is_database = group is not None and any(asks_for_stream(job, one) for one in volumes_of(group))
-    return i.AssignedTask(task, group, job_type, uses, digest, copies, stays, waits, is_database)
+    is_updating = job is not None and job.awaits_first_health(task)
+    address = "" if group is None else site_address(state, task, group, job_type)
+    return i.AssignedTask(
+        task, group, job_type, uses, digest, copies, stays, waits, is_database, is_updating, address
+    )
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

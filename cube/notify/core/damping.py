@@ -25,6 +25,7 @@ DELAYS_MS = {
     FindingCode.FAILOVER_POSSIBLE: 0,
     FindingCode.FAILED_OVER: 0,
     FindingCode.SITE_DOWN: 0,  # in the message about the node
+    FindingCode.SITE_FAILING: 30_000,
     FindingCode.FLOATING_ADDRESS: 20_000,
     FindingCode.ENGINE_DOWN: 20_000,  # longer than a restart of Docker
     FindingCode.DISK_FULL: 0,
@@ -32,6 +33,7 @@ DELAYS_MS = {
     FindingCode.TASKS_FAILING: 15_000,
     FindingCode.JOB_FAILED: 0,
     FindingCode.ROLLOUT_FAILED: 0,
+    FindingCode.ROLLOUT_PAUSED: 0,
     FindingCode.RUN_FAILED: 0,
     FindingCode.RUN_STUCK: 0,
     FindingCode.OUT_OF_MEMORY: 0,

@@ -18,7 +18,7 @@ from cube.model.backoff import doubling_ms
 from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERRORS, TRANSIENT
 from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
+from cube.model.lifecycle import CLEAN_EXIT, ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
 from cube.model.phrases import check_failed
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.worker.core.advance import on_prepared
@@ -41,9 +41,10 @@ from cube.worker.core.health import (
     overall,
     uses_image_check,
 )
-from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult
+from cube.worker.core.inputs import CANCELLED, InstructionFailed, Listening, ProbeResult, SitePort
 from cube.worker.core.kills import OomKills
 from cube.worker.core.local_task import Cause, LocalTask, Phase
+from cube.worker.core.site_ports import unopened
 from cube.worker.core.step import StepContext
 
 
@@ -66,6 +67,7 @@ def on_done(
         case Phase.STARTING:
             assert observation is not None
             local.is_deaf = False
+            local.started_ms = step.now_ms
             local.view = msgspec.structs.replace(local.view, listening=())
             on_running(local, observation, fresh_checks(local.group, step.now_ms))
             apply_observation(local, observation, step)
@@ -104,6 +106,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     For a task taken over from a previous agent process, `checks` holds the earlier health check
     results.
     """
+    has_run = local.view.state in (TaskState.RUNNING, TaskState.STOPPING, TaskState.LOST)
+    is_new = local.phase is Phase.STARTING or not has_run or local.view.attempt != local.attempt
     local.enter(Phase.RUNNING)
     if local.awaits_ports:
         checks[LISTENING] = listening_check()
@@ -114,10 +118,11 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     # Pending reports are merged, so this report may be the first chance to record the reason for
     # the restart in the task's history.
     reason, message = "", ""
-    if local.view.reason in NO_FAILURES:
-        reason, message = local.view.reason, local.view.message
-    elif local.failure is not None and local.acknowledged.attempt < local.attempt:
+    is_unreported = local.acknowledged.attempt < local.attempt
+    if local.failure is not None and (is_unreported or local.failure.reason == CLEAN_EXIT):
         reason, message = local.failure.reason, restarted(local.failure.message)
+    elif local.view.reason in NO_FAILURES:
+        reason, message = local.view.reason, local.view.message
     local.failure = None
     local.set_status(
         TaskState.RUNNING,
@@ -129,6 +134,8 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
         exit_code=None,
         oom_killed=False,
     )
+    if is_new:
+        local.view = msgspec.structs.replace(local.view, closed_port=unopened(local))
 
 
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
@@ -265,13 +272,11 @@ def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: Ste
     if check.spec.name == POST_START:
         _on_post_start(local, result)
         return
-    turned_bad = check.on_result(
-        result.is_healthy, result.message, step.now_ms, step.settings.probe_start_ms
-    )
+    check.on_result(result.is_healthy, result.message, step.now_ms, step.settings.probe_start_ms)
     if local.phase is not Phase.RUNNING:
         return
     report_health(local)
-    if turned_bad:
+    if result.is_healthy is False and check.status is Health.UNHEALTHY and not local.is_updating:
         _on_unhealthy(local, check)
 
 
@@ -282,6 +287,11 @@ def on_listening(local: LocalTask, item: Listening) -> None:
         if item.may_serve and LISTENING in local.checks:
             del local.checks[LISTENING]
             report_health(local)
+
+
+def on_site_port(local: LocalTask, item: SitePort) -> None:
+    if local.phase is Phase.RUNNING and local.attempt == item.attempt:
+        local.view = msgspec.structs.replace(local.view, closed_port=item.closed)
 
 
 def _on_post_start(local: LocalTask, result: ProbeResult) -> None:
@@ -312,7 +322,12 @@ def report_health(local: LocalTask) -> None:
     health = overall(local.checks)
     failing = [check for check in local.checks.values() if check.is_failing]
     if not failing:
-        if health is not local.view.health or local.view.reason == TaskReason.CHECK_FAILING:
+        view = local.view
+        is_recovering = view.reason in (UNHEALTHY, TaskReason.CHECK_FAILING)
+        if local.acknowledged.attempt < local.attempt and not is_recovering:
+            # The state has yet to learn why the task was restarted.
+            local.set_status(health=health, reason=view.reason, message=view.message)
+        elif health is not view.health or view.reason == TaskReason.CHECK_FAILING:
             local.set_status(health=health)
         return
     message = "; ".join(check_failed(check.spec.name, check.message) for check in failing)

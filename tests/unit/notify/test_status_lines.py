@@ -15,13 +15,25 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
 from cube.model.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
 from cube.model.findings import FindingCode, Topic
-from cube.model.job import JobType, Overlap, PortSpec, RestartCondition, RestartPolicy, UpdatePolicy
+from cube.model.job import (
+    CheckSpec,
+    CheckType,
+    JobType,
+    MountSpec,
+    MountType,
+    Overlap,
+    PortSpec,
+    RestartCondition,
+    RestartPolicy,
+    UpdatePolicy,
+)
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.network.floating import AddressReport, Hindrance
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.lookups import Destination, Lookup
+from cube.model.network.site_reports import SiteReport
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -87,6 +99,20 @@ def updated(count: int = 1, **changes: Any) -> Cluster:
     return world
 
 
+def upgrading() -> Cluster:
+    world = healthy()
+    check = CheckSpec("ready", CheckType.EXEC, command=("true",))
+    data = MountSpec(MountType.BIND, "/data", "/srv/data")
+    world.submit(web(1, checks=(check,), mounts=(data,), update=UpdatePolicy()))
+    world.plan()
+    world.advance_tasks()
+    world.plan()
+    world.report(world.live("web")[0], "running", health=Health.UNKNOWN)
+    world.now_ms += UpdatePolicy().deadline_ms
+    world.plan()
+    return world
+
+
 def failed_batch() -> Cluster:
     world = Cluster("n1")
     never = RestartPolicy(RestartCondition.NEVER)
@@ -125,6 +151,13 @@ def pointed_at_n2(then: Callable[[Cluster], object] = repr) -> Cluster:
     world = healthy(ingress=("a.org",))
     world.do(c.RecordLookups((Lookup("a.org", (Destination("192.0.2.2", world.node("n2")),)),)))
     then(world)
+    return world
+
+
+def failing_site() -> Cluster:
+    world = healthy(ingress=("a.org",))
+    report = SiteReport(world.live("web")[0].job_id, "a.org", "g", 500, tasks_at_ms=world.now_ms)
+    world.do(c.RegisterNode(facts("n1", sites=(report,))))
     return world
 
 
@@ -175,6 +208,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
         lambda: pointed_at_n2(lambda world: world.down("n2")), "web",
         "a.org points to a node that is down: visitors who are sent to n2 (192.0.2.2) get no response",
     ),
+    CODE.SITE_FAILING: (failing_site, "web", "all requests for a.org fail: visitors get status 500"),
     CODE.SITE_AT_RISK: (
         lambda: pointed_at_n2(lambda world: world.do(c.SetDrain(world.node("n2"), 60_000))), "web",
         "a.org points to a node that is out of service: n2 (192.0.2.2) is drained",
@@ -190,6 +224,7 @@ CASES: dict[FindingCode, tuple[Callable[[], Machine], str, str]] = {
     ),
     CODE.JOB_FAILED: (failed_batch, "web", "web failed"),
     CODE.ROLLOUT_FAILED: (lambda: updated(command=("broken",)), "web", "web v2 failed"),
+    CODE.ROLLOUT_PAUSED: (upgrading, "web", "web v2 is paused: no new task became healthy"),
     CODE.RUN_FAILED: (lambda: cron(1, fails=True), "nightly", "run 1 of nightly failed"),
     CODE.RUN_STUCK: (
         lambda: cron(3), "nightly",
