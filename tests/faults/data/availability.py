@@ -89,7 +89,7 @@ _SHAPES = (
 )
 
 
-def generate_services(count: int) -> list[Service]:
+def generate_services(count: int) -> list[histories.Service]:
     """Return a database and `count - 1` other services."""
     shapes = zip(range(1, count), itertools.cycle(_SHAPES))
     return [replace(DATABASE), *(replace(shape, name=f"{shape.name}{n}") for n, shape in shapes)]

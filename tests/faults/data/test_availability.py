@@ -20,7 +20,7 @@ pytestmark = [
 def test_crashed_service_is_missed_on_both_sides_and_returns_with_its_files() -> None:
     with availability.two_sides() as (cluster, inbox):
         services = availability.generate_services(2)
-        project = availability.Project(cluster, "shop", random.Random(1), [*services], inbox=inbox)
+        project = availability.Project(cluster, "shop", random.Random(1), services, inbox=inbox)
         [seen] = project.observe(["crash_loop"])
         cluster.check_logs()
     assert seen.outages["app1"].compose_s and seen.outages["app1"].cube_s
