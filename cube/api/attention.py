@@ -55,6 +55,7 @@ from cube.sites.core.record_status import has_troubled_name, record_findings
 EXPLAINED_JOBS_MAX = 10
 NAMED_JOBS_MAX = 10  # jobs that a finding about a node names
 SHOWN_CHARS_MAX = 2_000
+PROBING_MS = 3_000  # how long it may take to learn that a silent node's tasks still answer
 ANNOUNCE_FAILOVER_MS = 900_000  # how long an acknowledged failover may wait for its message
 # A run is stuck if it is still active when another is due, has taken this many times as long as any
 # that completed, and has taken at least STUCK_MS_MIN.
@@ -218,7 +219,8 @@ def _of_nodes(
             yield Finding(FindingCode.NODE_DOWN, node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
             why = reworded(node.status_reason) if node.is_braked else ""
-            is_benign = is_restarting(node, now_ms) or node.status_reason == ANSWERING
+            is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
+            is_benign = is_new or is_restarting(node, now_ms) or node.status_reason == ANSWERING
             yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_benign)
         if dead := _dead_drivers(state, node):
             tasks = state.tasks_of_node(node.id)

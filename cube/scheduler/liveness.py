@@ -285,7 +285,9 @@ class Liveness:
         sign = self._sign_of_life(node.id) if silent_ms < self._agent_grace_ms else None
         if silent_ms >= grace_ms and (sign is None or mono_ms - sign.at_ms >= self._grace_ms):
             return NodeStatus.DOWN, f"{SILENT_FOR} {format_duration(silent_ms)}"
-        if sign is not None and sign.is_complete:
+        # The probes end when gossip hears the agent again, which can precede its next heartbeat.
+        is_back = is_alive and node.status_reason == ANSWERING and silent_ms < self._agent_grace_ms
+        if is_back or (sign is not None and sign.is_complete):
             return NodeStatus.SUSPECT, ANSWERING
         if gossip_status not in (GossipStatus.ALIVE, None):
             return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"

@@ -69,6 +69,7 @@ def reported(state: str, attempt: int = 0, **changes: Any) -> Cluster:
 def marked(status: NodeStatus) -> Cluster:
     world = healthy()
     world.down("n2", status)
+    world.now_ms += 5_000
     return world
 
 

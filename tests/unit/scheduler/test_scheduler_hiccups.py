@@ -169,13 +169,16 @@ async def test_node_that_gossip_suspects_gets_traffic_only_while_its_tasks_answe
     running.cancel()
 
 
-@pytest.mark.parametrize(("reason", "expected"), [(ANSWERING, []), ("", ["node_silent"])])
+@pytest.mark.parametrize(
+    ("reason", "after_ms", "expected"),
+    [(ANSWERING, 60_000, []), ("", 1_000, []), ("", 3_000, ["node_silent"])],
+)
 def test_silent_node_is_a_problem_only_if_its_tasks_do_not_answer(
-    reason: str, expected: list[str]
+    reason: str, after_ms: int, expected: list[str]
 ) -> None:
     cluster = Streaming()
     cluster.do(c.SetNodeStatus(cluster.term, A, NodeStatus.SUSPECT, reason))
-    found = findings(cluster.state, cluster.now_ms + 60_000, {}, SlotsOfJobs(), lambda *_: [])
+    found = findings(cluster.state, cluster.now_ms + after_ms, {}, SlotsOfJobs(), lambda *_: [])
     assert [finding.code for finding in found if not finding.is_expected] == expected
 
 

@@ -112,6 +112,19 @@ def test_node_whose_tasks_answer_keeps_them_for_a_minute_but_not_for_ever(
     assert world.status(1) is DOWN
 
 
+def test_resumed_agent_is_no_problem_while_its_first_heartbeat_is_due() -> None:
+    world, node_id = World(3, NODE_GRACE_MS), NodeId("id-n1")
+    world.run(10_000)
+    world.kill(1)
+    world.answer(1, 20)
+    world.gossip[node_id] = GossipStatus.ALIVE
+    del world.signs[node_id]
+    world.run(2_000)
+    assert world.nodes[node_id].status_reason == ANSWERING
+    world.run(60_000)
+    assert world.nodes[node_id].status_reason != ANSWERING
+
+
 def test_host_that_dies_after_its_agent_is_down_one_grace_period_after_its_last_answer() -> None:
     world = World(3, NODE_GRACE_MS)
     world.run(10_000)
