@@ -339,10 +339,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> str:
     if type_ == "service":
         _apply_modes(reading)
     _mark_one_shots(reading, known)
-    if not known.is_batch:
-        for name in active_services:
-            if reading.get(("groups", groups[name])) is not None:
-                deploy.use_docker_timing(GroupDraft(reading, groups[name]), services[name][0])
+    _use_docker_timing(reading, known)
     _read_volume_options(root, known.volumes)
     _read_job_options(reading, root, chosen_name)
     if type_ != "system":  # a system job has a task on every node, each with its own volumes
@@ -655,6 +652,13 @@ def _mark_one_shots(reading: Reading, known: ProjectDefinitions) -> None:
             reading.put(policy, "never", path)  # a migration that failed halfway must not run again
         elif reading.get(policy) == "always":
             reading.put(policy, "on-failure", reading.origin(".".join(policy)))
+
+
+def _use_docker_timing(reading: Reading, known: ProjectDefinitions) -> None:
+    """Apply Docker's restart timing, except to batch and cron jobs, which must fail at some point."""
+    for name, group in reading.groups.items():
+        if not known.is_batch and reading.get(("groups", group)) is not None:
+            deploy.use_docker_timing(GroupDraft(reading, group), reading.services[name][0])
 
 
 def _spec(reading: Reading) -> JobSpec:

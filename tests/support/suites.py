@@ -77,7 +77,7 @@ FEATURES = {
         "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_adopts_the_volume_of_a_running_task"
     ),
     "missing data": (
-        "tests/e2e/jobs/test_missing_data.py::test_restart_is_refused_unless_the_task_empties_its_volume_as_it_stops"
+        "tests/e2e/jobs/test_missing_data.py::test_spool_restarts_when_it_is_empty_but_not_after_it_was_replaced"
     ),
     "import and export": (
         "tests/e2e/jobs/test_volume_archives.py::test_imported_directory_reaches_the_job_and_is_exported_unchanged"

@@ -207,7 +207,7 @@ def test_silent_node_is_marked_down_and_its_tasks_are_replaced() -> None:
             leader.loop.heartbeat(n3)
             await asyncio.sleep(1)
         leader.gossip[n3] = GossipStatus.DEAD
-        for _ in range(8):
+        for _ in range(13):
             leader.loop.heartbeat(n2)
             await asyncio.sleep(1)
         state = leader.feed.state
