@@ -49,6 +49,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/compose.md
+      - reference/compose-differences.md
       - reference/x-cube.md
       - reference/job-file.md
       - reference/configuration.md

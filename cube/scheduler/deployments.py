@@ -33,9 +33,10 @@ REJECTIONS_MAX = 3
 # Number of task failures in one slot after which the deployment of a job's first version fails. One
 # retry is allowed, because a group may fail merely because other groups are not ready yet.
 FIRST_FAILURES_MAX = 2
-# A task that has kept crashing for this long counts as one failure, even if its restarts are
-# unlimited. A job file's default restart policy gives up after the same time.
+# A deployment fails once a task has kept crashing for this long, even if its restarts are unlimited.
+# A job file's default restart policy gives up after the same time.
 CRASH_LOOP_MS = 7_000
+SHARED_CRASH_LOOP_MS = 40_000  # the limit if the task may need a database that starts with it
 NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progress deadline
 # Maximum time by which one image pull may extend the progress deadline. The driver itself aborts
 # and reports a stalled pull.
@@ -127,7 +128,10 @@ def _find_failure(
     ]
     since_ms = max([deployment.clock_at_ms, *ready_ms])
     for group_pass in passes:
-        if failure := _failure(group_pass, since_ms) or misdirected(group_pass):
+        is_first = not deployment.may_go_back and len(passes) > 1
+        may_need_others = is_first or any(task.group != group_pass.name for task in writers)
+        loop_ms = SHARED_CRASH_LOOP_MS if may_need_others else CRASH_LOOP_MS
+        if failure := _failure(group_pass, since_ms, loop_ms) or misdirected(group_pass):
             return failure, group_pass.group
     for pull in draft.pulls:
         if pull.failure and pull.version == job.version and pull.reason is not StopReason.DRAIN:
@@ -194,17 +198,18 @@ def _fail(
         _set_verdict(draft, deployment, DeploymentStatus.FAILED, message, roll_back=True)
 
 
-def _failure(group_pass: GroupPass, since_ms: int) -> str:
+def _failure(group_pass: GroupPass, since_ms: int, loop_ms: int) -> str:
     """Return a failure reason if the group's tasks show that the new version has failed.
 
-    Return "" otherwise. Failures before `since_ms` count only if they will not be retried.
+    Return "" otherwise. Failures before `since_ms` count only if they will not be retried. A task
+    may keep crashing for `loop_ms`.
     """
     rejections: dict[int, int] = {}
     failures: dict[int, int] = {}
     failure_limit = _failure_limit(group_pass.draft.job)
     nodes = min(len(group_pass.draft.state.nodes), REJECTING_NODES_MAX)
     for task in _tasks_on_trial(group_pass):
-        if task.live and crash_loop_ms(task, since_ms) >= failure_limit * CRASH_LOOP_MS:
+        if task.live and crash_loop_ms(task, since_ms) >= loop_ms:
             causes = failures_of(task)
             return f"{task.name} keeps failing" + (f": {causes[0].message}" if causes else "")
         is_failed = task.state in FAILED_STATES and task.reason != PARTITIONED

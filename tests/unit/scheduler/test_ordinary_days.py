@@ -347,6 +347,24 @@ def test_service_that_crashes_while_its_database_upgrades_causes_no_rollback() -
     in_project(scenario)
 
 
+@pytest.mark.parametrize("is_update", [False, True])
+def test_service_may_crash_while_a_database_without_checks_starts(is_update: bool) -> None:
+    async def scenario(project: Project) -> None:
+        if is_update:
+            project.deploy(db=versioned(1, volumes=["data:/data"]), web=versioned(1))
+            await project.watch(15)
+        project.deploy(db=versioned(2, volumes=["data:/data"]), web=versioned(2))
+        await project.watch(3 if is_update else 1)
+        for _ in range(45):
+            project.fail("web")
+            await project.watch(1)
+            assert project.statuses[-1] == "running"
+        await project.watch(2 * MINUTE_S)
+        assert set(project.statuses) == {"successful"}
+
+    in_project(scenario)
+
+
 def test_slow_replica_raises_no_alarm_while_the_others_serve() -> None:
     async def scenario(project: Project) -> None:
         project.deploy(web=checked(1, deploy={"replicas": 2}))

@@ -29,6 +29,7 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.deployment import DeploymentAction
 from cube.model.diagnostics.explain import Explanation
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
@@ -238,6 +239,8 @@ def troubled(monkeypatch: pytest.MonkeyPatch) -> worker_world.World:
             lambda: all(world.task(id_).health is Health.UNHEALTHY for id_ in tasks[:2])
         )
         await world.pass_ms(60_000)
+        # A running rollout would still be waiting for the checks, instead of reporting them.
+        states.do(c.SteerDeployment("shop", 2, DeploymentAction.PAUSE))
         words = ("run", "MARK-one.off")
         states.do(
             c.StartOneOff(
