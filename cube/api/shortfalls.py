@@ -34,7 +34,7 @@ from cube.scheduler.failures import (
     is_failure,
     last_run_ms,
 )
-from cube.scheduler.restart import Next, slot_history
+from cube.scheduler.restart import Next, has_run_once, slot_history
 
 EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
 GAP_MS = 30_000  # how long an update or a move may be expected to leave a group without a task
@@ -191,6 +191,8 @@ class JobGaps:
         if not tasks:
             return self._cause_of_empty(name, slot, "")
         newest = tasks[-1]
+        if group.one_shot and newest.ended and has_run_once(job, tasks):
+            return None  # a version that failed here has been rolled back
         if _keeps_failing(job, tasks, self._now_ms):
             causes = (one for task in reversed(tasks) for one in failures_of(task))
             why = next((reworded(cause.message) for cause in causes), "")

@@ -14,6 +14,7 @@ from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
 
 ENDED = ("completed", "failed", "rejected", "lost")
+_RESTARTING = "restarting after each exit with code 0"
 _MAKING_PROGRESS = (ExplanationKind.FAILING, ExplanationKind.WAITING)
 
 
@@ -40,7 +41,9 @@ def summary(tasks: Sequence[TaskView]) -> str:
     """Return a summary such as `3 tasks healthy`. Tasks without checks count as `running`."""
     counts: dict[str, int] = {}
     for task in tasks:
-        if serves(task) or task.state == "completed":
+        if exits_cleanly(task):
+            counts[_RESTARTING] = counts.get(_RESTARTING, 0) + 1
+        elif serves(task) or task.state == "completed":
             counts[display_state(task)] = counts.get(display_state(task), 0) + 1
     parts = [f"{plural(count, 'task')} {word}" for word, count in sorted(counts.items())]
     return ", ".join(parts) or "0 tasks"

@@ -11,7 +11,9 @@ again. It then expires, or is kept and pointed out to the user.
 
 from __future__ import annotations
 
-from cube.model.cluster import ClusterState
+from itertools import takewhile
+
+from cube.model.cluster import ClusterState, Job
 from cube.model.failovers import is_gone
 from cube.model.storage.volumes import Volume
 from cube.model.volume_sets import copies_in, set_or_alone
@@ -26,9 +28,21 @@ def is_loose(state: ClusterState, record: Volume) -> bool:
             return False
     volume_set = set_or_alone(state, node_id, record.name)
     copied = copies_in(state, volume_set)  # a new version may no longer have the files
+    for job_id, _, _ in volume_set.slots:
+        if (job := state.jobs.get(job_id)) is not None:
+            copied -= _with_kept_files(job)
     return all(
         name in copied
         and storage.data_of(node_id, name).is_unchanged
         and not any(operation.uses(node_id, name) for operation in storage.active())
         for name in volume_set.names
     )
+
+
+def _with_kept_files(job: Job) -> set[str]:
+    """Return the volumes with files that a recent deploy lacked and kept.
+
+    A node counts such files as changes only once a task of that version has started.
+    """
+    recent = takewhile(lambda version: not version.stable, reversed(job.versions))
+    return {name for version in recent if version.checkout for name in version.checkout.kept}

@@ -228,6 +228,8 @@ class GroupPass:
                     backlog.drained.append(task)
                 return
         if not is_current:
+            if task.serving and self._is_stranded(task):
+                return
             is_kept_version = self.phase.is_held or self.phase.is_gated
             if not (is_kept_version and self._will_move(task)) and not self._failed_before(task):
                 backlog.outdated.append(task)
@@ -254,6 +256,10 @@ class GroupPass:
         return self._misplaced_tasks.obstacle(
             task, 0 if up_to_date(self.draft.job, task) else task.version
         )
+
+    def _is_stranded(self, task: Task) -> bool:
+        is_service = self.draft.job.spec.type is JobType.SERVICE and not self._is_everywhere
+        return is_service and self._misplaced_tasks.is_stranded(task)
 
     def _will_move(self, task: Task) -> bool:
         """Return True if the task is on an unsuitable node and will be moved when its turn comes."""

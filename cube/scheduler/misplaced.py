@@ -99,6 +99,18 @@ class MisplacedTasks:
         draft.misplaced.append(Misplaced(task, obstacle, stay_reason))
         return False
 
+    def is_stranded(self, task: Task) -> bool:
+        """Return True if the newest version rules out the node that has the task's volumes.
+
+        Its replacement could then run nowhere, so record why the task stays.
+        """
+        draft, obstacle = self._draft, self.obstacle(task)
+        if obstacle is None or self.obstacle(task, task.version) is not None:
+            return False
+        homes = local_volumes(draft.state, draft.job, self._name, self._group, task.slot)
+        is_home = any(home.node_id == task.node_id for home in homes)
+        return is_home and not self.may_move(task, obstacle, ())
+
     def _pin_reason(self, task: Task, obstacle: Reason) -> str:
         """Return the reason why the task is tied to its node, or "" if it is not."""
         draft, group = self._draft, self._group

@@ -127,10 +127,15 @@ def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     if last is None:
         return False
     version = version or job.version
-    return up_to_date(job, last, version) or any(
+    if up_to_date(job, last, version):
+        return True
+    # `cube restart` reruns a task that a rollback has not changed, but no older migration.
+    is_newer = not job.same_but_restarted(last.group, last.version, version)
+    is_same = job.same_but_restarted if is_newer else job.same_container
+    return any(
         entry.is_rollback
         and last.version < entry.version <= version
-        and job.same_container(last.group, entry.version, version)
+        and is_same(last.group, entry.version, version)
         for entry in job.versions
     )
 

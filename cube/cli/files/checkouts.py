@@ -65,8 +65,10 @@ def describe_checkout(
         if not gone:
             continue
         if is_understood and (volume in untracked or volume in before.untracked):
-            kept[volume] = before.untracked.get(volume, ("",))
-            staying = {name for name in gone if is_below(name, kept[volume])}
+            untracked_roots = before.untracked.get(volume, ("",))
+            staying = {name for name in gone if is_below(name, untracked_roots)}
+            if staying:
+                kept[volume] = untracked_roots
             doubtful = _in_the_way(staying, place.entries)
             staying -= doubtful
             # Wider roots would include files that must stay, so the rest is left to the manifest.

@@ -277,7 +277,10 @@ class Watch:
                 FAILED, what, why, f"{logs}\n{show}" if _has_run(version_tasks) else show
             )
         if found.status == "paused":
-            hint = f"{logs}\ncube deployment resume {found.id}\ncube deployment fail {found.id}"
+            fail = f"cube deployment fail {found.id}"
+            hint = f"cube deployment resume {found.id}\n{fail}"
+            if found.resumes:
+                hint = f"{logs}\n{fail}    starts v{found.from_version} on the data as it is now"
             return CommandError(FAILED, f"{what} is paused", why, hint)
         if (self._unplaced_slots or any(map(is_unplaceable, tasks))) and not any(
             task.state in ("failed", "rejected") for task in version_tasks
@@ -383,7 +386,8 @@ class Watch:
             self._display.pause()
             note(f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
-            note(f"Cube will keep trying; press Ctrl-C to stop watching. next: {hint}")
+            until = " for now" if self._is_open and self._replaces else ""
+            note(f"Cube will keep trying{until}; press Ctrl-C to stop watching. next: {hint}")
 
     def _timed_out(self, unplaced: int, tasks: Sequence[TaskView]) -> CommandError:
         assert self._timeout_s is not None

@@ -149,6 +149,7 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     `from_version` is null if there was no healthy version before. `replaces` is true if any group
     gets new containers. `rolls_back` is the version that this deployment reverts.
     `awaits_promotion` is true if all canaries are healthy and need manual promotion.
+    `resumes` is true if it is paused only until its new tasks with data have become healthy.
     """
 
     id: str
@@ -162,4 +163,5 @@ class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str | None
     replaces: bool = False
     rolls_back: int | None = None
+    resumes: bool = False
     awaits_promotion: bool = False

@@ -234,7 +234,7 @@ def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     if deployment is not None and deployment.holds:
         message = f": {reworded(deployment.message)}" if deployment.message else ""
         hints = [f"cube deployment fail {name}"]
-        if deployment.status is DeploymentStatus.PAUSED:
+        if deployment.status is DeploymentStatus.PAUSED and not deployment.resumes:
             hints.insert(0, f"cube deployment resume {name}")
         stay = "stays" if len(held) == 1 else "stay"
         status = deployment.status.value

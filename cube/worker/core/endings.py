@@ -216,6 +216,9 @@ def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> 
     if cause.reason == TaskReason.TIME_LIMIT:
         verdict = Final(TaskState.FAILED)
     if not is_clean and verdict != Final(TaskState.COMPLETED):
+        if cause.is_success:
+            message = f"{cause.message}, but a server must stay in the foreground"
+            cause = msgspec.structs.replace(cause, message=message)
         step.note_failure(local, local.attempt, cause)
     if isinstance(verdict, Final):
         message = cause.message

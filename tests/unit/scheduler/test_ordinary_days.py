@@ -188,6 +188,7 @@ def test_server_that_exits_with_0_right_away_is_rolled_back() -> None:
         project.deploy(web=exiting(0.2, 0, ports=["8080:80"]))
         await project.watch(MINUTE_S)
         assert project.statuses == ["successful", "rolled_back", "successful"]
+        assert "a server must stay in the foreground" in project.deployments[1].message
 
     in_project(scenario)
 
@@ -404,10 +405,26 @@ def test_rollback_does_not_rerun_a_migration_and_neither_do_later_changes(
         project.deploy(**with_migration(1, {"LOG": "debug"}))
         await project.watch(30)
         assert project.statuses[3:] == ["successful"]
+        project.states.do(c.RestartJob("shop"))
+        await project.watch(30)
         assert project.runs_of("migrate") == ["1", "2"]
         project.deploy(**with_migration(3))
         await project.watch(30)
         assert project.runs_of("migrate") == ["1", "2", "3"]
+
+    in_project(scenario)
+
+
+def test_failed_migration_is_reported_only_as_a_failed_update() -> None:
+    async def scenario(project: Project) -> None:
+        project.deploy(**with_migration(1))
+        await project.watch(20)
+        project.fail("web")  # a job without restarts is not examined closely
+        services = with_migration(2)
+        services["migrate"]["environment"]["FAKE_EXIT_CODE"] = "1"
+        project.deploy(**services)
+        await project.watch(MINUTE_S)
+        assert project.problems() == {FindingCode.ROLLOUT_FAILED}
 
     in_project(scenario)
 

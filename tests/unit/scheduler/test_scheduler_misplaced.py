@@ -257,6 +257,23 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
+def test_update_does_not_stop_a_task_whose_volume_is_on_a_node_that_it_rules_out() -> None:
+    data = MountSpec(MountType.VOLUME, "/data", "data")
+    cluster = Cluster("a", "b")
+    cluster.submit(job("web", {"g": group(mounts=(data,))}))
+    cluster.roll()
+    before = cluster.live("web")
+    [other] = {"a", "b"} - set(cluster.where("web").values())
+    label(cluster, other, zone="east")
+    cluster.submit(job("web", {"g": group(mounts=(data,), placement=IN_ZONE, user="2")}))
+    cluster.roll(60_000)
+    assert cluster.live("web") == before
+    assert any("volume data is on that node" in text for text in explanation_summaries(cluster))
+    cluster.roll()
+    assert cluster.deployment().rolls_back == 2
+    assert cluster.live("web")[0].id == before[0].id
+
+
 def test_batch_tasks_and_one_shot_tasks_and_tasks_with_volumes_stay_on_an_unsuitable_node() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [

@@ -13,6 +13,7 @@ import pytest
 from cube.drivers.docker.storage.edits import EditFinder
 from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
+from cube.model.checkouts import Checkout
 from cube.model.commands.storage import StoreVersion
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.diagnostics.missing_data import missing_data_warnings
@@ -137,6 +138,17 @@ def test_task_waits_for_its_node_if_the_job_no_longer_has_the_files() -> None:
     shop.down(shop.home)
     shop.submit(job("shop", {"g": msgspec.structs.replace(site(), mounts=site().mounts[:1])}))
     shop.roll(60_000)  # before the rollback brings the files back
+    assert shop.hosts() == []
+
+
+def test_task_waits_for_its_node_if_a_deploy_has_promised_to_keep_a_file_there() -> None:
+    shop = Shop()
+    shop.do(c.StopJob("shop"))
+    shop.roll()
+    shop.lose_home()
+    checkout = Checkout(kept={"shop.www": ("secret.key",)})
+    shop.do(c.SubmitJob(job("shop", {"g": site(user="2")}), JobId("unused"), checkout=checkout))
+    shop.roll(60_000)
     assert shop.hosts() == []
 
 

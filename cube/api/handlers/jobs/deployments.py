@@ -148,6 +148,7 @@ def deployment_view(
         created_at=rfc3339(deployment.created_at_ms),
         replaces=deployment.replaces,
         rolls_back=deployment.rolls_back or None,
+        resumes=deployment.resumes,
         awaits_promotion=awaits,
     )
 

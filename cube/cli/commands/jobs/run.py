@@ -336,7 +336,8 @@ def follow(
     if job.type == "batch":
         message = f"{job.name} v{job.version} completed in {elapsed_s:.1f}s"
     else:
-        state = "running" if any(group.running for group in job.groups.values()) else "done"
+        is_active = any(group.running or group.pending for group in job.groups.values())
+        state = "running" if is_active else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
     _conclude(settings, client, job, message, is_submitted=verb == "submitted")
 
