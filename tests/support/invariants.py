@@ -110,9 +110,9 @@ def _repositories(state: ClusterState) -> list[str]:
 
 
 def _specs(state: ClusterState) -> list[str]:
-    total = sum(
-        len(encode_content(item.spec)) for job in state.jobs.values() for item in job.versions
-    )
+    versions = (version for job in state.jobs.values() for version in job.versions)
+    parts = (part for version in versions for part in (version.spec, version.checkout))
+    total = sum(len(encode_content(part)) for part in parts if part is not None)
     return [] if total == state.specs_bytes else [f"specs have {total}, not {state.specs_bytes}"]
 
 
