@@ -86,8 +86,8 @@ def test_owners_are_kept_unless_they_are_the_user_who_deploys(
         for path in (tmp_path, tmp_path / "file"):
             os.chown(path, 991, 992)
     info = tmp_path.stat()
-    uid = info.st_uid if is_own_user else 4321
-    gid = info.st_gid if is_own_group else 4321
+    uid = info.st_uid if is_own_user else info.st_uid + 1
+    gid = info.st_gid if is_own_group else info.st_gid + 1
     monkeypatch.setenv("SUDO_UID", str(info.st_uid))  # ignored unless the user is root
     monkeypatch.setenv("SUDO_GID", str(info.st_gid))
     monkeypatch.setattr(os, "geteuid", lambda: 0 if with_sudo else uid)
