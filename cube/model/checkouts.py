@@ -1,4 +1,4 @@
-"""What a job version remembers about the checkout from which it was deployed.
+"""The record of the checkout from which a job version was deployed.
 
 Deploys come from different checkouts, and one may lack what another had, such as `.env` or the files
 that Git ignores. This record lets the next deploy tell such a gap from a change. It holds no values,

@@ -45,7 +45,7 @@ class AnonymousVolume(msgspec.Struct, frozen=True):
 
 
 class FoundVolume(NamedTuple):
-    """What a Docker volume holds. `identity` changes if it is deleted and created again."""
+    """A Docker volume's contents. `identity` changes if it is deleted and created again."""
 
     contents: Contents
     identity: str = ""

@@ -270,7 +270,7 @@ class Liveness:
                 and mono_ms - self._steady_ms[node.id] >= GOSSIP_LAG_MS
             ):
                 return NodeStatus.READY, ""
-            if is_down or gossip_status is None:
+            if is_down or gossip_status is None or node.status_reason == ANSWERING:
                 return node.status, node.status_reason  # gossip has not seen the node yet
             return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if is_down:

@@ -1,4 +1,4 @@
-"""What the nodes report about sites whose requests fail. See cube.sites.core.failing_sites."""
+"""The nodes' reports about sites whose requests fail. See cube.sites.core.failing_sites."""
 
 from __future__ import annotations
 

@@ -50,6 +50,7 @@ SIGNAL_MAX = 64
 # Delay before the next attempt after an interruption. There is no backoff, because the task did
 # nothing wrong. Repeated interruptions cost the node at most one start per second.
 INTERRUPTION_PAUSE_MS = 1_000
+SERVING_RUN_MS = 1_000  # a server that moves to the background exits sooner than this
 
 
 def may_drain(local: LocalTask) -> bool:
@@ -197,11 +198,13 @@ def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> 
     if policy.attempts == RESTARTS_UNLIMITED and cause.reason not in _EXITS:
         # Docker's timing is for programs that exit. Other faults may be this node's.
         policy = RestartPolicy(policy.policy)
-    is_good_run = local.started_ms is not None and now_ms - local.started_ms >= GOOD_RUN_MS
-    if is_good_run:
+    run_ms = 0 if local.started_ms is None else now_ms - local.started_ms
+    if run_ms >= GOOD_RUN_MS:
         local.quick_restarts = 0
-    # A server that exits before it has served is broken, whatever its exit code.
-    has_served = is_good_run and local.view.health in (Health.NONE, Health.HEALTHY)
+    # A server that exits before it has served is broken, whatever its exit code. One that is known
+    # to work gets the benefit of the doubt, because a short run may end before its first check.
+    has_served = _was_serving(local, run_ms) or (local.has_served and run_ms >= SERVING_RUN_MS)
+    local.has_served |= has_served
     is_clean = cause.is_success and (has_served or not local.group.has_clients)
     local.restarts_ms = [at for at in local.restarts_ms if at > now_ms - policy.window_ms]
     verdict = after_end(
@@ -241,6 +244,14 @@ def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> 
     message = restarting(cause.message, verdict.delay_ms, local.attempt + 1)
     _schedule_next_attempt(local, cause, message, now_ms + verdict.delay_ms)
     local.failure = cause
+
+
+def _was_serving(local: LocalTask, run_ms: int) -> bool:
+    """Return True if the attempt, which ran for `run_ms`, was seen to serve before it ended."""
+    view = local.view
+    if view.health is Health.NONE:
+        return bool(view.listening) or run_ms >= GOOD_RUN_MS
+    return view.health is Health.HEALTHY
 
 
 def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms: int) -> None:

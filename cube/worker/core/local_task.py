@@ -97,6 +97,7 @@ class LocalTask:
     awaits_ports: bool = False  # see AssignedTask.awaits_ports
     is_database: bool = False  # see AssignedTask.is_database
     is_updating: bool = False  # see AssignedTask.is_updating
+    has_served: bool = False  # whether an earlier attempt was seen to serve
     site_address: str = ""  # see AssignedTask.site_address
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False

@@ -181,11 +181,37 @@ def test_clean_exits_raise_no_alarm_and_fail_no_update(service: Service) -> None
     in_project(scenario)
 
 
-def test_server_that_exits_with_0_right_away_is_rolled_back() -> None:
+@pytest.mark.parametrize(
+    ("keys", "run_s", "problems"),
+    [
+        ({"ports": ["8080:80"]}, 2, set()),
+        ({"healthcheck": {"test": "ready"}}, 2, set()),
+        ({"ports": ["8080:80"]}, 0.2, {FindingCode.TASKS_FAILING}),
+    ],
+)
+def test_deployed_server_that_exits_with_0_is_reported_only_if_it_cannot_have_served(
+    keys: Service, run_s: float, problems: set[FindingCode]
+) -> None:
+    async def scenario(project: Project) -> None:
+        project.deploy(web=versioned(1, **keys))
+        await project.watch(MINUTE_S)
+        for _ in range(7):
+            task = project.live("web")
+            project.host.end(task.node_id, task.id, 0, VirtualClock().now_ms())
+            while not project.running("web"):
+                await project.watch(0.1)
+            await project.watch(run_s)
+        assert project.reported == problems
+
+    in_project(scenario)
+
+
+@pytest.mark.parametrize("run_s", [0.2, 3])
+def test_server_that_exits_with_0_right_away_is_rolled_back(run_s: float) -> None:
     async def scenario(project: Project) -> None:
         project.deploy(web=versioned(1, ports=["8080:80"]))
         await project.watch(15)
-        project.deploy(web=exiting(0.2, 0, ports=["8080:80"]))
+        project.deploy(web=exiting(run_s, 0, ports=["8080:80"]))
         await project.watch(MINUTE_S)
         assert project.statuses == ["successful", "rolled_back", "successful"]
         assert "a server must stay in the foreground" in project.deployments[1].message

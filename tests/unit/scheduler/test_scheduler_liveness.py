@@ -125,6 +125,20 @@ def test_resumed_agent_is_no_problem_while_its_first_heartbeat_is_due() -> None:
     assert world.nodes[node_id].status_reason != ANSWERING
 
 
+@pytest.mark.parametrize("gossip", [GossipStatus.DEAD, GossipStatus.SUSPECT])
+def test_resumed_agent_is_no_problem_while_gossip_lags_behind(gossip: GossipStatus) -> None:
+    world, node_id = World(3, NODE_GRACE_MS), NodeId("id-n1")
+    world.run(10_000)
+    world.kill(1, gossip=gossip)
+    world.answer(1, 20)
+    world.beating.add(node_id)
+    world.run(2_000)
+    assert world.nodes[node_id].status_reason == ANSWERING
+    world.gossip[node_id] = GossipStatus.ALIVE
+    world.run(250)
+    assert world.status(1) is READY
+
+
 def test_host_that_dies_after_its_agent_is_down_one_grace_period_after_its_last_answer() -> None:
     world = World(3, NODE_GRACE_MS)
     world.run(10_000)
