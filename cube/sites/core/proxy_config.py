@@ -76,6 +76,13 @@ _POOL = {"idle_timeout": "500ms", "max_idle_conns_per_host": 256}
 # would fail, so it gets a new connection.
 _REPEATABLE = {"method": ["GET", "HEAD", "OPTIONS"], "header": {"Content-Length": None}}
 _UPGRADE = {"header": {"Upgrade": ["*"]}}
+# After an upgrade to another version of HTTP, or to HTTP over TLS (RFC 2817), the proxy would relay
+# further requests without checking them. A server may ignore any upgrade (RFC 9110, section 7.8).
+_HTTP_UPGRADE = {"Upgrade": {"pattern": r"(?i)(^|[\s,])(h[0-9]|(http|tls)([^a-z-]|$))"}}
+_IGNORE_HTTP_UPGRADE: dict[str, object] = {
+    "match": [{"header_regexp": _HTTP_UPGRADE}],
+    "handle": [{"handler": "headers", "request": {"delete": ["Upgrade", "Http2-Settings"]}}],
+}
 # Traefik discards these headers of a client, so applications that were written for it trust them.
 # Caddy itself guards only X-Forwarded-For, -Host and -Proto.
 _PROXY_ONLY_HEADERS = tuple(
@@ -312,7 +319,7 @@ def document(
     `certificates` is keyed by host name, and `users` by job and then by secret.
     """
     hosts = list(dict.fromkeys(site.host for site in sites))
-    routes = [_untrusted_client_route(trusted_proxies)]
+    routes = [_untrusted_client_route(trusted_proxies), _IGNORE_HTTP_UPGRADE]
     if any(guard.allow for site in sites for guard in guards_of(site.middlewares)):
         routes += client_routes(trusted_proxies)
     redirecting = {site.host for site in sites for step in site.middlewares if step.redirect_from}

@@ -309,6 +309,46 @@ async def test_websocket_reaches_an_h2c_site_over_http_1(
         assert (await stream.receive()).type is aiohttp.WSMsgType.CLOSE
 
 
+async def upgrade(caddy: CaddyProcess, offers: tuple[str, ...]) -> tuple[int, list[str]]:
+    """Offer the protocols to a site that accepts any. Return the status, and what it was offered.
+
+    The request comes from a trusted balancer, so that no other rule changes its headers.
+    """
+    received: list[str] = []
+
+    async def switch(request: web.BaseRequest) -> web.Response:
+        received.extend(request.headers.getall("Upgrade", ()))
+        if not received:
+            return web.Response()
+        return web.Response(status=101, headers={"Connection": "Upgrade", "Upgrade": received[0]})
+
+    runner = web.ServerRunner(web.Server(switch), shutdown_timeout=0)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    try:
+        await load(caddy, site(f"127.0.0.1:{runner.addresses[0][1]}"), trusted=("127.0.0.1/32",))
+        head = ["GET / HTTP/1.1", "Host: shop.org", "X-Forwarded-Proto: https"]
+        head += ["Connection: Upgrade", *(f"Upgrade: {offer}" for offer in offers), "", ""]
+        reader, writer = await asyncio.open_connection("127.0.0.1", caddy.ports[0])
+        with contextlib.closing(writer):
+            writer.write("\r\n".join(head).encode())
+            return int((await reader.readline()).split()[1]), received
+    finally:
+        await runner.cleanup()
+
+
+@pytest.mark.promise("P1")
+async def test_upgrade_to_another_version_of_http_is_ignored(caddy: CaddyProcess) -> None:
+    versions = ("h2c", "H2C", "h2", "h2c-14", "h3", "HTTP/2.0", "http/1.1", "HTTP", "TLS/1.2")
+    for offers in (*zip(versions), ("websocket, h2c",), ("a,\tTLS",), ("websocket", "h2c")):
+        assert await upgrade(caddy, offers) == (200, []), offers
+
+
+async def test_upgrade_to_another_protocol_is_relayed(caddy: CaddyProcess) -> None:
+    for offer in ("websocket", "tailscale-control-protocol", "derp", "tcp", "spdy/3.1", "ssh2"):
+        assert await upgrade(caddy, (offer,)) == (101, [offer])
+
+
 # Sticky sessions
 
 
