@@ -235,6 +235,7 @@ TIME_ZONE_LEVEL = 5  # from then on, applications may mount the host's time zone
 WILDCARDS_LEVEL = 5  # from then on, sites and their certificates may have wildcard names
 BALANCERS_LEVEL = 5  # from then on, all proxies listen on FORWARDED_PORT
 # Below this level, the API drops the marks on confidential values instead of rejecting a deploy.
+NAMES_LEVEL = 6  # from then on, an anonymous volume's name is claimed like any other
 CONFIDENTIAL_LEVEL = SINCE["JobSpec.confidential"]
 
 # Commands that nodes send automatically. Until the level rises, their new fields are stripped

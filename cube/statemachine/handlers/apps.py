@@ -22,7 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import TIME_ZONE_LEVEL, TOKENS_LEVEL
+from cube.model.levels import NAMES_LEVEL, TIME_ZONE_LEVEL, TOKENS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -277,16 +277,22 @@ def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
     )
 
 
-def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "") -> list[str]:
-    """Return the subset of `names` that the application may claim.
+def free_names(
+    state: ClusterState, app: str, names: Iterable[str], job: str = "", *, is_derived: bool = False
+) -> list[str]:
+    """Return the subset of `names` that the application may claim, however they arose.
 
-    A name is still available if it is used only by `job` or by the application's own jobs.
+    A name is still available if it is used only by `job` or by the application's own jobs. If
+    `is_derived` is true, Cube has derived the names from `job`, so they begin with its name instead
+    of the application's. `app` is then empty for a job outside any application.
     """
     own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
     is_own = {item.name: False for item in state.jobs.values()}
     is_own |= {value: True for kind, value in map(split_name, own) if kind is NameKind.JOB}
-    is_own |= {other: other == app for other in (*state.apps, app)}  # an application wins a tie
-    candidates = [name for name in names if _is_reserved_for(app, is_own, name)]
+    is_own |= {other: other == app for other in state.apps}  # an application wins a tie
+    prefix = job if is_derived else app
+    is_own[prefix] = True
+    candidates = [name for name in names if _is_reserved_for(prefix, is_own, name)]
     if not candidates:
         return []
     taken = {NameKind.IMAGE.of(name) for name in state.repositories}
@@ -329,10 +335,21 @@ def _is_reserved_for(app: str, is_own: dict[str, bool], name: str) -> bool:
     return next(is_own[one] for one in prefixes if one in is_own and has_prefix(one, name))
 
 
-def own_volume(draft: Draft, job: str, volume: str) -> None:
-    """Give a job's anonymous volume to the job's application, if it has one with room for it."""
+def may_name_volume(draft: Draft, job: str, volume: str) -> bool:
+    """Return True if an anonymous volume of the job may get this name, which its image chose."""
+    name = NameKind.VOLUME.of(volume)
+    app = owner_of(draft.apps, NameKind.JOB.of(job))
+    if owner := owner_of(draft.apps, name):
+        return owner == app
+    return draft.level < NAMES_LEVEL or bool(
+        free_names(draft.base, app, [name], job, is_derived=True)
+    )
+
+
+def own_volume(draft: Draft, job: str, volume: str, *, is_assigned: bool) -> None:
+    """Give a job's volume to the job's application, if it has one with room for it."""
     if app := owner_of(draft.apps, NameKind.JOB.of(job)):
-        _ = _own(draft, app, [NameKind.VOLUME.of(volume)], is_assigned=True)
+        _ = _own(draft, app, [NameKind.VOLUME.of(volume)], is_assigned=is_assigned)
 
 
 def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:

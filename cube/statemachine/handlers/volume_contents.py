@@ -18,6 +18,7 @@ from cube.model.commands.storage import (
 from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
 from cube.model.ids import NodeId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, GroupSpec
+from cube.model.levels import NAMES_LEVEL
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -241,12 +242,12 @@ def _new_record(
     An image chooses its paths, and must not be able to reach another volume by its name.
     """
     name = anonymous_name(job, group, slot, of.target)
-    key, app = NameKind.VOLUME.of(name), owner_of(draft.apps, NameKind.JOB.of(job))
+    key = NameKind.VOLUME.of(name)
     if (
         records_named(draft.base, name)
         or draft.storage.data_of(node_id, name).must_exist
-        or owner_of(draft.apps, key) not in ("", app)
         or any(key in names_in(other.spec) for other in draft.base.jobs.values())
+        or not apps.may_name_volume(draft, job, name)
     ):
         name += f"-{id_from_seed(of.engine_name)}"
     return Volume(
@@ -269,7 +270,10 @@ def _adopted(draft: Draft, node_id: NodeId, name: str, engine_name: str) -> Volu
 def _put(draft: Draft, record: Volume, engine_name: str) -> None:
     draft.put_volume(record)
     put_data(draft, _adopted(draft, record.node_id, record.name, engine_name))
-    apps.own_volume(draft, record.job, record.name)
+    # Another node may have an unrecorded volume of this name, which an assignment would open.
+    is_new = not owner_of(draft.apps, NameKind.VOLUME.of(record.name))
+    is_claim = is_new and draft.level >= NAMES_LEVEL
+    apps.own_volume(draft, record.job, record.name, is_assigned=not is_claim)
 
 
 def _set_aside(draft: Draft, data: VolumeData) -> None:
@@ -308,7 +312,7 @@ def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
         # Otherwise the job's application would claim the name, and accept only a new volume.
         app = owner_of(draft.apps, NameKind.JOB.of(body.job))
         if app and apps.free_names(state, app, [NameKind.VOLUME.of(name)], body.job):
-            apps.own_volume(draft, body.job, name)
+            apps.own_volume(draft, body.job, name, is_assigned=True)
         volumes.prune_copies(draft)
     announce(draft, "volume_adopted", name, f"on {state.name_of_node(body.node_id)}")
     return Done()

@@ -16,10 +16,11 @@ from cube.model.cluster import Job, Node
 from cube.model.dropped_volumes import DROPS_LEVEL, is_due_back, is_due_to_drop
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
+from cube.model.levels import NAMES_LEVEL
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
-from cube.model.security.apps import App, NameKind
+from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.storage.anonymous import anonymous_target, is_scratch, keeps_volume_at
 from cube.model.storage.operations import OperationKind, SetAsideCopy, data_key
 from cube.model.storage.state import NO_STORAGE
@@ -195,10 +196,19 @@ def _inherit_anonymous(draft: Draft, job: Job) -> None:
             continue
         if draft.level >= DROPS_LEVEL and is_scratch(job.spec.groups[record.group], target):
             continue
+        if not record.target and not _may_become_anonymous(draft, job, record):
+            continue
         if not record.is_dropped or is_due_back(draft.base, job, record):
             taken.add(place)
             draft.drop_volume(record)
             draft.put_volume(inherited)
+
+
+def _may_become_anonymous(draft: Draft, job: Job, record: Volume) -> bool:
+    """Return False if the job has only borrowed the volume, because a grant can be revoked."""
+    app = owner_of(draft.apps, NameKind.JOB.of(job.name))
+    owner = owner_of(draft.apps, NameKind.VOLUME.of(record.name))
+    return draft.level < NAMES_LEVEL or app in ("", owner)
 
 
 def drop_unmounted(draft: Draft, job: Job) -> None:

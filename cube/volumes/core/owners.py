@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.anonymous import ANONYMOUS_NAME
 from cube.model.storage.operations import COPY_SEPARATOR, FailureCode, VolumeFailure
 from cube.model.storage.volumes import Volume
 from cube.ports.volumes import VolumeSnapshot
@@ -39,7 +40,7 @@ def access_failure(
         for record in of_job.values()
         if engine_name.startswith(record.name) and _is_copy_of(state, record, node_id, engine_name)
     ]
-    accepted = {_required_app(state, record) for record in records}
+    accepted = {_required_app(state, record, engine_name) for record in records}
     if not accepted or "" in accepted or (is_own and app_label in accepted):
         return None
     return VolumeFailure(FailureCode.NOT_ASSIGNED, records[0].name)
@@ -54,14 +55,15 @@ def _is_copy_of(state: ClusterState, record: Volume, node_id: NodeId, name: str)
     return standby is not None and (node_id, record.name, copy_id) in standby.docker_volumes()
 
 
-def _required_app(state: ClusterState, record: Volume) -> str:
+def _required_app(state: ClusterState, record: Volume, engine_name: str) -> str:
     """Return the application for which the volume must have been created, or "" if any will do."""
-    if record.target:
-        return ""  # the job's own task created it
     name = NameKind.VOLUME.of(record.name)
     owner = owner_of(state.apps, name)
     if owner and name in state.apps[owner].claimed:
-        return owner
+        # The engine creates an anonymous volume for a task, without a label.
+        return "" if ANONYMOUS_NAME.fullmatch(engine_name) else owner
+    if record.target:
+        return ""  # the job's own task created it
     app = owner_of(state.apps, NameKind.JOB.of(record.job))
     return app if app and not state.apps[app].may_use(name) else ""
 

@@ -31,6 +31,7 @@ from cube.model.network.addressing import DOMAIN
 from cube.model.network.templates import expand, hostname_of
 from cube.model.parsing.addresses import join_address
 from cube.model.security.apps import NODE_IMAGES, App, NameKind, owner_of
+from cube.model.storage.anonymous import ANONYMOUS_NAME
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
 from cube.model.task import Task
 
@@ -149,14 +150,12 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
     enforce these restrictions.
     """
     app = owner_of(apps, NameKind.JOB.of(launch.job))
-    volumes = [
-        mount.source
-        for mount in launch.mounts
-        if mount.type is MountType.VOLUME and not launch.copy_of(mount.source).target
-    ]
+    volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
     claims = {
         volume: owner
         for volume in volumes
+        # The engine created such a volume for a task, without a label.
+        if not ANONYMOUS_NAME.fullmatch(launch.copy_of(volume).engine_name)
         for owner, record in apps.items()
         if NameKind.VOLUME.of(volume) in record.claimed
     }
@@ -164,7 +163,9 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
     # still be prevented from mounting the data already in that volume.
     if app:
         claims |= {
-            volume: app for volume in volumes if not apps[app].may_use(NameKind.VOLUME.of(volume))
+            volume: app
+            for volume in volumes
+            if not (launch.copy_of(volume).target or apps[app].may_use(NameKind.VOLUME.of(volume)))
         }
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(

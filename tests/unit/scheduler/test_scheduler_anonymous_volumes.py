@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -22,18 +23,20 @@ from cube.model.job import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.launch import Launch
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Rejected
-from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.apps import AppAction, ChangeApp, owner_of
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.task import Task
 from cube.model.volume_contents import launch_copies, resumed_by
 from cube.model.volume_sets import sets_on
 from cube.scheduler.volume_drains import next_move
+from cube.worker.core.launch import LocalNode, build_launch, with_app_limits
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
 from tests.support.invariants import violations
-from tests.support.volume_operations import advance, complete
+from tests.support.volume_operations import advance, complete, start
 
 NAME = "shop_g-data"
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST, min_healthy_ms=0)
@@ -431,6 +434,103 @@ def test_image_cannot_take_the_name_of_another_volume(claim: str) -> None:
     data = write(cluster, task_of(cluster))
     assert mounted(cluster) == data
     assert NAME not in launch_copies(cluster.state, task_of(cluster))
+
+
+def _import(cluster: Cluster) -> None:
+    complete(cluster, "import", "b", "b", (NAME,))
+
+
+def _begin_import(cluster: Cluster) -> None:
+    assert not isinstance(start(cluster, "import", "b", "b", (NAME,)), Rejected)
+
+
+def _adopt(cluster: Cluster) -> None:
+    cluster.do(AdoptVolume(node_id=cluster.state.node_names["b"], engine_name=NAME))
+
+
+def _grant(cluster: Cluster) -> None:
+    cluster.do(ChangeApp("bank", AppAction.GRANT, (f"volume={NAME}",)))
+
+
+def _mount_in_earlier_version(cluster: Cluster) -> None:
+    deployed(cluster, job("bank", {"g": db(mounts=mount(NAME), count=0)}))
+    deployed(cluster, job("bank", {"g": db(2, count=0)}))
+
+
+def _reserve(cluster: Cluster) -> None:
+    deployed(cluster, job("shop_g", {"g": db(count=0)}))
+
+
+@pytest.mark.promise("P3")
+@pytest.mark.parametrize("has_app", [False, True])
+@pytest.mark.parametrize(
+    "take", [_import, _begin_import, _adopt, _grant, _mount_in_earlier_version, _reserve]
+)
+def test_image_cannot_take_a_name_that_its_application_could_not_claim(
+    take: Callable[[Cluster], None], has_app: bool
+) -> None:
+    cluster = started()
+    assert cluster.where("shop") == {0: "a"}
+    if has_app:
+        cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    take(cluster)
+    data = write(cluster, task_of(cluster))
+    assert mounted(cluster) == data
+    assert NAME not in launch_copies(cluster.state, task_of(cluster))
+    assert owner_of(cluster.state.apps, f"volume={NAME}") == ""
+
+
+@pytest.mark.parametrize(("app", "name"), [("shop", "shop"), ("team", "shop"), ("shop", "other")])
+def test_anonymous_volume_gets_its_plain_name_whichever_application_has_the_job(
+    app: str, name: str
+) -> None:
+    cluster = started()
+    cluster.do(ChangeApp(app, AppAction.ASSIGN, (f"job={name}",)))
+    write(cluster, task_of(cluster))
+    assert NAME in launch_copies(cluster.state, task_of(cluster))
+
+
+def claims_of(cluster: Cluster) -> dict[str, str]:
+    """Return the application for which each of the task's Docker volumes must have been created."""
+    task, state = task_of(cluster), cluster.state
+    spec = state.group_of(task)
+    assert spec is not None
+    node = LocalNode(cluster_id=state.cluster_id, node_id=task.node_id, name="a", advertise="")
+    launch = build_launch(task, spec, 1, node, copies=launch_copies(state, task))
+    assert isinstance(launch, Launch)
+    return with_app_limits(launch, state.apps).volume_claims
+
+
+def shop_of_application() -> Cluster:
+    cluster = started()
+    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    return cluster
+
+
+@pytest.mark.promise("P3")
+def test_name_from_an_image_does_not_open_an_unrecorded_volume_on_another_node() -> None:
+    cluster = shop_of_application()
+    write(cluster, task_of(cluster))
+    assert f"volume={NAME}" in cluster.state.apps["shop"].claimed
+    assert claims_of(cluster) == {}
+    deployed(cluster, shop(2, mounts=mount(NAME)))
+    assert claims_of(cluster) == {}, "it can still mount its own data by name"
+
+
+@pytest.mark.promise("P3")
+def test_claimed_volume_is_still_checked_after_it_became_anonymous() -> None:
+    cluster = deployed(shop_of_application(), shop(2, mounts=mount(NAME)))
+    deployed(cluster, shop(3, docker=DockerOptions(volumes=("/data",))))
+    assert claims_of(cluster) == {NAME: "shop"}
+
+
+@pytest.mark.promise("P3")
+def test_granted_volume_does_not_become_anonymous() -> None:
+    cluster = shop_of_application()
+    cluster.do(ChangeApp("shop", AppAction.GRANT, (f"volume={NAME}",)))
+    deployed(cluster, shop(2, mounts=mount(NAME)))
+    cluster.do(ChangeApp("shop", AppAction.REVOKE, (f"volume={NAME}",)))
+    assert mounted(deployed(cluster, shop(3, docker=DockerOptions(volumes=("/data",))))) == {}
 
 
 def test_job_of_another_application_cannot_mount_an_anonymous_volume() -> None:
