@@ -83,13 +83,14 @@ class HomeLoop:
             watch = _Watch(self, name, task, self.primary(task, mounted_at), mounted_at)
             try:
                 if await watch.primary.open():
-                    failures, is_released = 0, False
                     await watch.run()
                 elif self.clock.monotonic_ms() - began_ms >= STARTING_MS_MAX:
                     raise VolumeFailed(
                         FailureCode.NOT_POSTGRES, "the server is not listening on TCP"
                     )
             except VolumeFailed as error:
+                if watch.is_inspected:  # a login alone does not show that its answers are usable
+                    failures, is_released = 0, False
                 failures += 1
                 if failures <= FAILURES_MAX:
                     _log.info("database_not_watched volume=%s cause=%r", name, str(error))
@@ -112,6 +113,7 @@ class _Watch:
         self._loop, self._name, self._task, self._mounted_at = loop, name, task, mounted_at
         self.primary = primary
         self.is_preparing = False
+        self.is_inspected = False
         state = loop.states.state
         self._copy_id = state.storage.data_of(loop.node_id, name).copy_id
         self._standby_id = standby.id if (standby := _stream_of(state, loop.node_id, name)) else ""
@@ -163,6 +165,7 @@ class _Watch:
                 elif now_ms() >= inspect_at_ms:
                     # This comes last, so that its failures cannot keep commits waiting for ever.
                     await self._inspect()
+                    self.is_inspected = True
                     inspect_at_ms = now_ms() + INSPECT_MS
                     await self._tidy(seen, name)
                 await asyncio.sleep(POLL_S if step is Step.WAIT else POLL_S / 4)
@@ -215,7 +218,7 @@ class _Watch:
             system_id=server.system_id,
             directory=server.directory,
             owner=server.owner,
-            port=int(server.settings["port"]),
+            port=server.number("port"),
             version=self._version,
         )
         if stream.refusal or (stream.database, stream.checked_version) != (database, self._version):

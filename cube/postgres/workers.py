@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable, Mapping
+from functools import partial
 
+from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
@@ -23,7 +25,8 @@ _log = logging.getLogger(__name__)
 class Workers:
     """The tasks that run `work`, one for each key that `wanted` returns.
 
-    A task starts over when its key's value changes, but never before the earlier one has ended.
+    A task starts over when its key's value changes, but never before the earlier one has ended. It
+    also starts over if it crashes, without disturbing the others.
     """
 
     def __init__(
@@ -46,7 +49,8 @@ class Workers:
                     elif task.cancelling() or key not in wanted or wanted[key] != value:
                         is_stopping = bool(task.cancelling()) or task.cancel()
                 for key in wanted.keys() - self._running.keys():
-                    self._running[key] = wanted[key], group.create_task(self._work(key))
+                    work = LoopSupervisor().keep_running(key, partial(self._work, key))
+                    self._running[key] = wanted[key], group.create_task(work)
                 if is_stopping:
                     await within(STOPPING_POLL_S, self._states.changed(state.index))
                 else:

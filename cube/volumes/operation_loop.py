@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States, until
@@ -25,6 +26,20 @@ from cube.ports.volumes import CopyProgress
 PROPOSAL_RETRY_S = 0.5  # pause before a step is proposed again
 
 _log = logging.getLogger(__name__)
+
+
+@contextlib.contextmanager
+def failing_alone(id_: str) -> Iterator[None]:
+    """Turn a crash in the work on one set into VolumeFailed, so that the other sets' work goes on."""
+    try:
+        yield
+    except VolumeFailed:
+        raise
+    except Exception as error:
+        _log.critical("volume_work_crashed id=%s", id_, exc_info=True)
+        raise VolumeFailed(
+            FailureCode.TRANSFER, "an internal error; see the agent's log"
+        ) from error
 
 
 class StepProposer:
@@ -174,9 +189,10 @@ class OperationLoop:
             runner = self._runners.get(request.kind)
             if runner is None:
                 raise VolumeFailed(FailureCode.NO_TOOLS, "docker")
-            backup = await runner(running)
-            done = AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup)
-            await self._steps.advance(done)
+            with failing_alone(request.id):
+                backup = await runner(running)
+                done = AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup)
+                await self._steps.advance(done)
         except VolumeFailed as error:
             await self._give_up(request, error.failure)
         finally:

@@ -35,6 +35,7 @@ from cube.ports.volumes import VolumeDisk
 from cube.volumes.core import standby_rounds as rounds
 from cube.volumes.core.moves import app_of_volume
 from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
+from cube.volumes.operation_loop import failing_alone
 from cube.volumes.standby_images import IMAGE_DIFFERS
 
 POLL_S = 2.0  # how often a waiting standby rereads its options, or retries an empty round
@@ -223,7 +224,8 @@ class StandbyLoop:
         requests, pace.requests = pace.requests, []
         try:
             async with self._turns.take(standby_owner(self._states.state, standby)):
-                record = await self._fill(standby, connect(standby))
+                with failing_alone(standby.id):
+                    record = await self._fill(standby, connect(standby))
         except VolumeFailed as error:
             failure = VolumeFailure(error.failure.code, error.failure.detail[:DETAIL_CHARS_MAX])
             if failure != standby.failure:

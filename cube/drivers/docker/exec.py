@@ -338,7 +338,8 @@ def _wait_stopped(process: psutil.Process) -> None:
 async def _kill_inside(engine: Engine, prepared: Prepared, pid: int) -> None:
     """Kill the exec with the image's `kill` command, if it has one. Used by non-root agents."""
     try:
-        status = Path(f"/proc/{pid}/status").read_text()
+        # A process chooses its own name, which need not be UTF-8.
+        status = Path(f"/proc/{pid}/status").read_text(errors="replace")
     except OSError:
         return
     inside = next(

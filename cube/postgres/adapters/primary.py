@@ -6,6 +6,7 @@ import base64
 import contextlib
 import hashlib
 import hmac
+import re
 import secrets
 from collections.abc import AsyncGenerator
 from typing import TypeVar
@@ -16,7 +17,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.postgres.adapters.task_shell import OUTPUT_BYTES_MAX, Script, TaskShell, limited
 from cube.postgres.core import scripts
-from cube.postgres.core.commits import PREFIX, Replication
+from cube.postgres.core.commits import PREFIX, ByteCount, Replication
 from cube.postgres.core.scripts import ROLE
 from cube.postgres.core.servers import SETTINGS, Server
 
@@ -28,9 +29,12 @@ BACKUP_STALL_S = 900.0
 SCRAM_ITERATIONS = 4_096
 _AGENT, _HELPER = "cube agent", "cube helper"  # the connections' application names
 _END = b"-- end --\n"
-_SESSION = """
-set synchronous_commit = local; set search_path = pg_catalog; set statement_timeout = 0;
-set default_transaction_read_only = off; set client_min_messages = error; set jit = off;
+_OWNER = re.compile(r"[1-9][0-9]{0,9}:[0-9]{1,10}")  # PostgreSQL never runs as root
+# The options in scripts.py cannot turn these off, because older versions lack them.
+_TIMEOUTS = "pg_settings where name in ('idle_session_timeout', 'transaction_timeout')"
+_SESSION = f"""
+select set_config(name, '0', false) from {_TIMEOUTS};
+set synchronous_commit = local;
 set log_statement = none; set log_min_duration_statement = -1; set log_duration = off;
 """
 # A dead standby's slot must not fill the disk. The other two let an old primary follow a new one.
@@ -38,6 +42,7 @@ _DEFAULTS = """(values ('max_slot_wal_keep_size', '4GB'), ('wal_keep_size', '1GB
     ('wal_log_hints', 'on')) as ours (name, value)"""
 _PREPARE = f"""
 select 'create role {ROLE}' where to_regrole('{ROLE}') is null \\gexec
+select format('alter role {ROLE} set %I = 0', name) from {_TIMEOUTS} \\gexec
 grant pg_read_all_stats, pg_read_all_settings to {ROLE};
 grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
     pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to {ROLE};
@@ -126,10 +131,11 @@ class Psql:
         return output.removesuffix(_END)
 
     async def fetch(self, sql: str, type_: type[T]) -> T:
-        """Return the result of a query that yields one JSON value."""
+        """Return the result of a query that yields one JSON value. The type must bound it."""
+        output = await self.run(sql)
         try:
-            return msgspec.json.decode(await self.run(sql), type=type_)
-        except msgspec.MsgspecError as error:
+            return msgspec.json.decode(output, type=type_)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise VolumeFailed(FailureCode.NOT_POSTGRES, str(error)) from None
 
     async def close(self) -> None:
@@ -144,6 +150,7 @@ class PsqlPrimary:
         self._mounted_at = mounted_at.rstrip("/")
         self._psql: Psql | None = None
         self._files: list[str] = []  # the output of scripts.LOOK
+        self._hba_file = ""
 
     async def open(self, *, is_exclusive: bool = True) -> bool:
         self._psql = await Psql.open(self._shell, _AGENT if is_exclusive else _HELPER)
@@ -164,17 +171,19 @@ class PsqlPrimary:
         server = await self.psql.fetch(_INSPECT, Server)
         if server.settings.keys() != set(SETTINGS):
             raise VolumeFailed(FailureCode.NOT_POSTGRES, "POSTGRES_USER is not a superuser")
+        self._hba_file = server.settings["hba_file"]
         if not self._files:
-            where = server.directory, self._mounted_at, server.settings["hba_file"]
+            where = server.directory, self._mounted_at, self._hba_file
             self._files = (await self._shell.run(scripts.LOOK, *where)).splitlines()
-        owner, can_write, stray, *_ = *self._files, "", ""
+        owner, can_write, stray, *_ = *self._files, "", "", ""
+        if not _OWNER.fullmatch(owner):
+            raise VolumeFailed(FailureCode.NOT_POSTGRES, "its data directory has an invalid owner")
         return msgspec.structs.replace(
             server, owner=owner, can_write_hba=can_write == "yes", stray=server.stray or stray
         )
 
     async def prepare(self, password: str) -> None:
-        hba_file = (await self.psql.run("show hba_file;")).decode(errors="replace").strip()
-        await self._shell.run(scripts.ADMIT, hba_file)
+        await self._shell.run(scripts.ADMIT, self._hba_file)
         login = _SET_PASSWORD.format(role=ROLE, verifier=scram_verifier(password))
         await self.psql.run(f"{_PREPARE}{login} select pg_reload_conf();")
 
@@ -210,7 +219,8 @@ class PsqlPrimary:
         await self.psql.run(_UNDO)
 
     async def size_bytes(self) -> int:
-        return await self.psql.fetch("select sum(pg_database_size(oid)) from pg_database;", int)
+        query = "select sum(pg_database_size(oid)) from pg_database;"
+        return await self.psql.fetch(query, ByteCount)
 
     async def base_backup(self) -> AsyncGenerator[bytes, None]:
         """Yield a tar archive of the data directory, with the WAL that makes it consistent."""

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.streams import Database
+from cube.model.units import whole_number
 from cube.postgres.adapters.task_shell import TIMEOUT_S, OnError, TaskShell
 from cube.postgres.core import scripts
 from cube.postgres.core.interface import Following
@@ -17,7 +18,7 @@ from cube.postgres.core.reuse import OldCopy, Source, wal_offset
 COPY_TIMEOUT_S = 48 * 3_600.0
 PROMOTE_TIMEOUT_S = 3_600  # replaying a long backlog of WAL cannot be hurried
 RATE_KIB_MIN, RATE_KIB_MAX = 32, 1 << 20  # the range of pg_basebackup's --max-rate
-_PERCENT = re.compile(rb"\((\d+)%\)")
+_PERCENT = re.compile(rb"\((\d{1,3})%\)")
 _FORK = re.compile(r"^(\d+)\t([0-9A-F]+/[0-9A-F]+)\t", re.MULTILINE)
 
 _log = logging.getLogger(__name__)
@@ -57,9 +58,11 @@ class ShellReplica:
     async def reserve(self) -> Source:
         output = await self._run(scripts.RESERVE)
         try:
-            system_id, timeline, size_bytes, oldest_segment, *_ = output.split()
+            system_id, timeline, size, oldest_segment, *_ = output.split()
+            if (size_bytes := whole_number(size)) is None:
+                raise ValueError(size)
             forks = {int(number): wal_offset(at) for number, at in _FORK.findall(output)}
-            return Source(system_id, int(timeline), forks, oldest_segment, int(size_bytes))
+            return Source(system_id, int(timeline), forks, oldest_segment, size_bytes)
         except ValueError:
             raise VolumeFailed(FailureCode.REPLICATION, "psql's output is incomplete") from None
 

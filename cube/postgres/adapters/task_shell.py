@@ -101,7 +101,9 @@ class TaskShell:
             async with limited(timeout_s):
                 await script.session.write(stdin.encode())
                 async for chunk in script.chunks(on_error):
-                    output = (output + chunk)[:OUTPUT_BYTES_MAX]
+                    output += chunk
+                    if len(output) > OUTPUT_BYTES_MAX:
+                        raise VolumeFailed(FailureCode.REPLICATION, "a command printed too much")
                 if await script.session.exit_code() != 0:
                     raise script.failure()
         finally:

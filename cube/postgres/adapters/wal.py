@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode
 from cube.postgres.adapters.primary import Psql
-from cube.postgres.core.archive import Position
+from cube.postgres.core.archive import Position, TimeMs
 
 _MARKER = "cube archive"  # the application name of a connection that commits for the archive
 _NOW_MS = "floor(extract(epoch from clock_timestamp()) * 1000)::bigint"
@@ -32,13 +30,10 @@ select {_NOW_MS} from pg_current_xact_id(), pg_create_restore_point('cube');
 
 
 async def wal_position(psql: Psql) -> Position:
-    position = await psql.fetch(_POSITION, Position)
-    if position.segment_bytes < 1 << 20:  # the least that initdb accepts
-        raise VolumeFailed(FailureCode.NOT_POSTGRES, "the size of its WAL files is invalid")
-    return position
+    return await psql.fetch(_POSITION, Position)
 
 
 async def commit_marker(psql: Psql) -> Position:
     """Commit an empty transaction, and return a position after it with a time before it."""
-    at_ms = await psql.fetch(_COMMIT, int)
+    at_ms = await psql.fetch(_COMMIT, TimeMs)
     return replace(await wal_position(psql), at_ms=at_ms)

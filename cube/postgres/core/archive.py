@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -27,16 +27,18 @@ PIECE_FILES_MAX = 2_048  # a longer backlog counts as a gap
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _TAG = re.compile(r"wal-(piece|base):([a-z0-9.-]+)" + r":([0-9]{1,20})" * 4)
 
+TimeMs = Annotated[int, msgspec.Meta(ge=0, lt=10**14)]  # a time that can still be formatted
+
 
 class Position(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a server's WAL. Offsets are in bytes, and `at_ms` is by the server's clock."""
 
-    system_id: int
-    timeline: int
-    flushed: int
-    at_ms: int
-    segment_bytes: int
-    files: tuple[str, ...] = ()  # in pg_wal
+    system_id: Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+    timeline: Annotated[int, msgspec.Meta(gt=0, lt=1 << 32)]
+    flushed: Annotated[int, msgspec.Meta(gt=0, le=(1 << 63) - 1)]
+    at_ms: TimeMs
+    segment_bytes: Annotated[int, msgspec.Meta(ge=1 << 20, le=1 << 30)]  # as initdb allows
+    files: tuple[str, ...] = ()  # in pg_wal; only next_piece() may choose among them
     # This changes when a transaction ends, and also with the segment: a new standby's WAL begins in
     # a new segment, so the archive must get that far even if the database is idle.
     activity: str = ""

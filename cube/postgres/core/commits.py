@@ -23,7 +23,9 @@ may have been replaced is stopped, which limits how long its clients can read ol
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+import msgspec
 
 from cube.model.storage.standbys import Standby
 
@@ -32,6 +34,8 @@ STALL_MS = 3_000  # how long commits wait for a standby that does not answer
 CLOSE_MS = 1_000  # a standby may join once it is at most this far behind
 CUT_OFF_MS = 30_000  # how long a server runs with neither its standby nor an accepted release
 REJOIN_MS = 5_000  # keeps a slow standby from stalling commits all the time
+
+ByteCount = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]  # the log holds no larger numbers
 
 
 def standby_name(standby_id: str) -> str:
@@ -45,9 +49,9 @@ class Replication(NamedTuple):
     """
 
     waits_for: str  # the setting synchronous_standby_names
-    position: int
-    flushed: int | None = None
-    replayed: int = 0
+    position: ByteCount
+    flushed: ByteCount | None = None
+    replayed: ByteCount = 0
     is_streaming: bool = False
     is_synchronous: bool = False
 

@@ -14,6 +14,15 @@ UNLOGGED = "unlogged"
 # The limits for the user's own files in the data directory, which are copied when they change.
 FILES_MAX, FILE_BYTES_MAX, DEPTH_MAX = 200, 1 << 20, 4
 
+# Options of a connection override ALTER DATABASE and ALTER ROLE, and apply before its first
+# statement. With this search path, no name resolves to a user's function, operator, type or table.
+_SETTINGS = (
+    "-csearch_path=pg_catalog,pg_temp -crole=none -clocal_preload_libraries= -cjit=off "
+    "-cstatement_timeout=0 -clock_timeout=0 -cclient_min_messages=error "
+    "-cdefault_transaction_read_only=off -cdefault_transaction_deferrable=off "
+    "-cstandard_conforming_strings=on"
+)
+
 # A copy's owner must not change, because a helper container may run this as root.
 STOP_WAITING = f"""
 stop_waiting() {{
@@ -36,7 +45,8 @@ command -v psql >/dev/null || {{ echo 'the image has no psql' >&2; exit 1; }}
 [ -n "$tcp" ] && [ "$status" = ready ] || exit {STARTING}
 [ -z "$POSTGRES_USER_FILE" ] || POSTGRES_USER=$(cat "$POSTGRES_USER_FILE")
 [ -z "$POSTGRES_PASSWORD_FILE" ] || POSTGRES_PASSWORD=$(cat "$POSTGRES_PASSWORD_FILE")
-unset PGHOSTADDR PGSERVICE PGOPTIONS
+unset PGHOSTADDR PGSERVICE
+export PGOPTIONS='{_SETTINGS}'
 export PGPORT PGHOST PGUSER="${{POSTGRES_USER:-postgres}}" PGPASSWORD="$POSTGRES_PASSWORD"
 export PGDATABASE=postgres PGCLIENTENCODING=UTF8 LC_ALL=C
 """
@@ -52,7 +62,7 @@ _HAS_RULES = f'case $(cat "$hba") in *"host replication {ROLE} "*) ;; *) false ;
 # Print the owner of the data directory $1, whether the file $3 can admit a standby, and any file in
 # the volume $2 that is outside that directory.
 LOOK = f"""
-stat -c %u:%g "$1" || exit
+stat -L -c %u:%g "$1" || exit
 hba=$3
 if {_HAS_RULES} || (: >>"$hba") 2>/dev/null; then echo yes; else echo no; fi
 for link in "$1/pg_wal" "$1"/pg_tblspc/*; do [ ! -L "$link" ] || {{ echo "$link"; exit; }}; done
@@ -84,7 +94,7 @@ _OPTIONS = (
     "-c logging_collector=off -c external_pid_file=/dev/null",
     "-c recovery_min_apply_delay=0 -c restore_command=",
     "-c wal_retrieve_retry_interval=500 -c wal_receiver_timeout=5s",
-    "-c primary_slot_name=$name -c 'primary_conninfo=$login application_name=$name'",
+    "-c primary_slot_name=$name -c 'primary_conninfo=$login options=$timeout application_name=$name'",
 )
 _SERVER_FILES = (
     "PG_VERSION|current_logfiles|tablespace_map.*|backup_label.*|backup_manifest",
@@ -118,11 +128,12 @@ set -eu
 umask 077
 run={RUN_DIRECTORY} name=$4 newline='
 '
-unset PGPASSWORD PGHOSTADDR PGSERVICE PGOPTIONS PGAPPNAME
-export PGDATA="$1" HOME=$run
+unset PGPASSWORD PGHOSTADDR PGSERVICE PGAPPNAME
 # Without the timeout, a sender that writes to a dead host can block the primary's checkpoints.
+timeout=-ctcp_user_timeout=10000
+export PGDATA="$1" HOME=$run PGOPTIONS="{_SETTINGS} $timeout"
 login="host=$2 port=$3 dbname=postgres user={ROLE} passfile=$run/password connect_timeout=3"
-login="$login options=-ctcp_user_timeout=10000"
+login="$login client_encoding=SQL_ASCII"  # no conversion
 read -r password
 echo "*:*:*:*:$password" >$run/password.$$ && mv $run/password.$$ $run/password
 ask() {{ LC_ALL=C psql -XqAtw -F ' ' -v ON_ERROR_STOP=1 -d "$login" -c "$1"; }}
@@ -193,7 +204,7 @@ CONTROL_DATA = f"{_STANDBY}LC_ALL=C pg_controldata || true"
 # seeded after the fork does. The label begins with "START WAL LOCATION: 0/3000028 (file NAME)".
 REWIND = f"""{_STANDBY}
 rm -f "$PGDATA/postmaster.pid"
-pg_rewind -D "$PGDATA" --source-server "${{login% options=*}} options=-cjit=off" >&2
+PGOPTIONS='{_SETTINGS}' pg_rewind -D "$PGDATA" --source-server "$login" >&2
 [ -e "$PGDATA/backup_label" ] || exit 0
 first=$(head -n 1 "$PGDATA/backup_label" | cut -d '(' -f 2 | cut -c 14-29 | tr -cd 0-9A-F)
 [ "$(ask "select ({_OLDEST_SEGMENT}) <= '$first'")" = t ] ||
@@ -250,9 +261,9 @@ cd "$0"
 if [ -n "$1" ]; then
     mkdir .data
     find . -mindepth 1 -maxdepth 1 ! -name .data -exec mv -t .data {} +
-    mkdir -p "$1"
+    mkdir -p "./$1"
     find . -path ./.data -prune -o -exec chown "$2" {} +
-    mv -T .data "$1"
+    mv -T .data "./$1"
 fi
 chown "$2" "./$1"
 chmod 700 "./$1"

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.sessions import one_line
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
+from cube.model.units import whole_number
 from cube.postgres.core.commits import PREFIX
 
 MAJOR_MIN = 13  # the first with max_slot_wal_keep_size
@@ -25,6 +29,9 @@ SETTINGS = (
 # Seeding takes two senders and a backup a third, while a dead standby's may linger.
 _MINIMUMS = {"max_wal_senders": 4, "max_replication_slots": 3}
 
+# A setting may become a script's argument. PostgreSQL's paths are no longer than this.
+_Setting = Annotated[str, msgspec.Meta(max_length=1_024, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
+
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about a running server.
@@ -34,8 +41,8 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     database or role whose sessions do not wait for a standby, or is "".
     """
 
-    system_id: str
-    settings: Mapping[str, str]
+    system_id: Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,19}\Z")]
+    settings: Mapping[str, _Setting]
     fixed: tuple[str, ...] = ()
     is_standby: bool = False
     owner: str = ""
@@ -45,7 +52,11 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def directory(self) -> str:
-        return self.settings["data_directory"].rstrip("/")
+        return posixpath.normpath(self.settings["data_directory"])
+
+    def number(self, name: str) -> int:
+        """Return the value of a numeric setting, or 0 if it is not a number."""
+        return whole_number(self.settings[name]) or 0
 
 
 def path_in_volume(directory: str, mounted_at: str) -> str | None:
@@ -57,16 +68,16 @@ def path_in_volume(directory: str, mounted_at: str) -> str | None:
 def refusal(server: Server, mounted_at: str) -> VolumeFailure | None:
     """Return why a standby of the volume at `mounted_at` could not keep the promise, or None."""
     settings = server.settings
-    if (major := int(settings["server_version_num"]) // 10_000) < MAJOR_MIN:
+    if (major := server.number("server_version_num") // 10_000) < MAJOR_MIN:
         return VolumeFailure(FailureCode.POSTGRES_TOO_OLD, str(major))
     if path_in_volume(server.directory, mounted_at) is None:
-        return VolumeFailure(FailureCode.DATA_OUTSIDE, server.directory)
+        return _quoting(FailureCode.DATA_OUTSIDE, server.directory)
     if server.stray:
-        return VolumeFailure(FailureCode.DATA_OUTSIDE, server.stray)
+        return _quoting(FailureCode.DATA_OUTSIDE, server.stray)
     if server.is_standby:
         return VolumeFailure(FailureCode.UNSAFE_SETTING, "standby.signal")
     if server.unsafe_default:
-        return VolumeFailure(FailureCode.UNSAFE_SETTING, server.unsafe_default)
+        return _quoting(FailureCode.UNSAFE_SETTING, server.unsafe_default)
     waits_for = settings["synchronous_standby_names"]
     is_unsafe = {
         "fsync": settings["fsync"] != "on",
@@ -75,10 +86,15 @@ def refusal(server: Server, mounted_at: str) -> VolumeFailure | None:
         "synchronous_standby_names": "synchronous_standby_names" in server.fixed
         or bool(waits_for and not waits_for.startswith(PREFIX)),
         "hba_file": not server.can_write_hba,
-        **{name: int(settings[name]) < least for name, least in _MINIMUMS.items()},
+        "port": not 0 < server.number("port") < 1 << 16,
+        **{name: server.number(name) < least for name, least in _MINIMUMS.items()},
     }
     name = next((name for name, is_wrong in is_unsafe.items() if is_wrong), "")
-    return VolumeFailure(FailureCode.UNSAFE_SETTING, f"{name}={settings[name]}") if name else None
+    return _quoting(FailureCode.UNSAFE_SETTING, f"{name}={settings[name]}") if name else None
+
+
+def _quoting(code: FailureCode, text: str) -> VolumeFailure:
+    return VolumeFailure(code, one_line(text, DETAIL_CHARS_MAX))
 
 
 def backup_refusal(server: Server, mounted_at: str) -> VolumeFailure | None:

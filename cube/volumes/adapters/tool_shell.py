@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
+from cube.model.units import whole_number
 from cube.volumes.adapters.toolbox import (
     STDERR_BYTES_MAX,
     STDOUT_BYTES_MAX,
@@ -23,6 +24,9 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
     ToolResult,
 )
+
+# A task can give a sparse file any size, but the sum of a set's sizes must fit into the log.
+SIZE_BYTES_MAX = 1 << 53
 
 # Everything in the container is killed when the agent's connection closes or the shell dies.
 _SHELL = "{ cat; kill -KILL -1; } | { sh; kill -KILL -1; }"
@@ -78,8 +82,9 @@ def output_of(result: ToolResult) -> bytes:
 
 
 def numbers_of(result: ToolResult, count: int) -> list[int]:
-    """Return the `count` numbers that a script printed, or raise VolumeFailed."""
-    words = output_of(result).split()
-    if len(words) != count or not all(word.isdigit() for word in words):
+    """Return the `count` sizes that a script printed, or raise VolumeFailed."""
+    words = output_of(result).decode(errors="replace").split()
+    sizes = [size for word in words if (size := whole_number(word, digits_max=20)) is not None]
+    if not len(words) == len(sizes) == count:
         raise VolumeFailed(FailureCode.TRANSFER, f"cannot measure the volumes: {result.message}")
-    return [int(word) for word in words]
+    return [min(size, SIZE_BYTES_MAX) for size in sizes]

@@ -28,6 +28,21 @@ _ADD_FILES = """cd "$PGDATA" && mkdir conf.d && echo key >'Server 1.key' &&
 echo temp_buffers=9MB >conf.d/10-tune.conf && echo lock_timeout=1h >conf.d/old.conf &&
 echo "include_dir 'conf.d'" >>postgresql.conf && chown -R postgres ."""
 
+# Each of these matches one of the standby's queries better than PostgreSQL's own, and fails.
+_TRAPS = """create role guest;
+create function public.concat(text, text) returns text language sql as 'select (1 / 0)::text';
+create function public.trap(name, text) returns boolean language sql as 'select 1 / 0 = 1';
+create operator public.= (leftarg = name, rightarg = text, function = public.trap);
+create view public.pg_settings as select 1 / 0"""
+_DEFAULTS = (
+    "search_path = public, pg_catalog",
+    "role = guest",
+    "statement_timeout = 1",
+    "idle_session_timeout = 300",
+    "default_transaction_read_only = on",
+    "local_preload_libraries = missing",
+    "client_encoding = SJIS",
+)
 
 OPTIONS = "-c max_connections=40"
 MINOR_UPDATE, NOT_POSTGRES = "base/postgres:15-update", "base/impostor:1"
@@ -242,6 +257,19 @@ def test_default_of_a_role_that_would_not_wait_ends_the_protection(bank: Bank) -
     bank.sql("alter role bank in database bank reset all")
 
 
+@pytest.mark.promise("P2")
+def test_users_objects_and_defaults_do_not_redirect_cubes_queries(bank: Bank) -> None:
+    home, target, _ = bank.wait_until_in_sync()
+    psql = "exec", "bank.db.0", "--", "psql", "-U", "bank", "-v", "ON_ERROR_STOP=1", "postgres"
+    bank.team.cube(*psql, "-c", _TRAPS)
+    defaults = [f"alter database postgres set {default}" for default in _DEFAULTS]
+    agent = "select pg_terminate_backend(pid) from pg_stat_activity where datname = 'postgres'"
+    bank.sql(*defaults, agent)
+    bank.team.cube("volume", "move", VOLUME, target.name)
+    assert bank.wait_until_in_sync()[:2] == (target, home)
+    bank.sql("alter database postgres reset all")
+
+
 def test_commits_do_not_wait_for_a_standby_that_cube_cannot_watch(bank: Bank) -> None:
     bank.wait_until_in_sync()
     agent = "select pg_terminate_backend(pid) from pg_stat_activity where datname = 'postgres'"
@@ -347,7 +375,7 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     bank.deploy()
     home, target, _ = bank.wait_until_in_sync()
     team.cube("exec", "bank.db.0", "--", "sh", "-c", _ADD_FILES)
-    bank.deploy(options="""-c max_connections=200 -c 'search_path="$$user",public'""")
+    bank.deploy(options="""-c max_connections=200 -c 'cluster_name="$$user",public'""")
     team.cube("exec", "bank.db.0", "--", "sh", "-c", 'mv "$PGDATA"/conf.d/old.conf "$PGDATA"/old')
     bank.sql("alter system set work_mem = '7MB'")
     with bank.writing():

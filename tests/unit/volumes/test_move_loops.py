@@ -213,6 +213,7 @@ async def test_move_does_not_interrupt_a_batch_task() -> None:
             FailureCode.IMAGE,
         ),
         ("live", VolumeFailed(FailureCode.TRANSFER), FailureCode.TRANSFER),
+        ("live", ValueError("an answer that no parser expects"), FailureCode.TRANSFER),
         ("final", VolumeFailed(FailureCode.NO_SPACE), FailureCode.NO_SPACE),
     ],
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -174,6 +174,16 @@ async def test_rounds_stop_and_release_their_tools(event: str) -> None:
     if event != "removal":
         assert rounds.disk.volumes[f"db.cube-{ID}-b"] == TORN
         assert not await rounds.loop.refresh(ID)
+
+
+@pytest.mark.promise("P2")
+@virtual
+async def test_round_that_crashes_fails_without_ending_the_loop() -> None:
+    rounds = Rounds()
+    with patch.object(rounds.transfer, "prepare", side_effect=ValueError):
+        await asyncio.sleep(5)
+    assert rounds.standby.failure is not None
+    assert rounds.loop.is_running(ID)
 
 
 @virtual

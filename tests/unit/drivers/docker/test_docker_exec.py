@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import psutil
 import pytest
@@ -234,3 +235,15 @@ async def test_exec_command_is_killed_when_session_is_cancelled_or_times_out(
         with pytest.raises(asyncio.CancelledError):
             await opening
     assert (connection.is_closed, killed, engine.commands) == (True, ["e1"], set())
+
+
+@pytest.mark.promise("P2")
+async def test_command_whose_name_is_not_utf8_is_killed_from_inside() -> None:
+    process, _ = start_script(r"printf '\377' >/proc/$$/comm; echo; while :; do sleep 1; done")
+    with process:
+        try:
+            engine = AsyncMock()
+            await execs._kill_inside(engine, Prepared("container", "exec"), process.pid)
+        finally:
+            kill_tree(process.pid)
+    engine.call.assert_awaited_once()
