@@ -155,6 +155,20 @@ def _chown_entry(parent: int, name: str, former: int, uid: int, gid: int) -> Non
         os.close(pinned)
 
 
+@contextlib.contextmanager
+def scan(top: str, path: str = "") -> Iterator[Iterator[os.DirEntry[str]]]:
+    """Like os.scandir for the relative `path` below `top`, but raise OSError if it has a link."""
+    if path.count("/") >= DEPTH_MAX:
+        raise OSError(errno.ENAMETOOLONG, "too many levels of directories")
+    with contextlib.ExitStack() as stack:
+        directory = os.open(top, DIRECTORY & ~os.O_NOFOLLOW)  # only the host can replace `top`
+        stack.callback(os.close, directory)
+        for name in filter(None, path.split("/")):
+            directory = os.open(name, DIRECTORY, dir_fd=directory)
+            stack.callback(os.close, directory)
+        yield stack.enter_context(os.scandir(directory))
+
+
 def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:
     """Yield (parent descriptor, entry) for everything below `top`, then close `top`.
 

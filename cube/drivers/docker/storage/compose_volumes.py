@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import glob
+import contextlib
 import itertools
 import os
 from collections.abc import Collection
@@ -11,6 +11,7 @@ import msgspec
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_CLUSTER, Raw
+from cube.host.trees import scan
 from cube.model.storage.anonymous import ANONYMOUS_NAME, clean_path
 from cube.model.units import whole_number
 from cube.model.views.volumes import ComposeVolume
@@ -75,8 +76,15 @@ def _in_container(volume: ComposeVolume, listed: Raw, mount: Raw) -> ComposeVolu
 
 def _first_entries(directory: str) -> str:
     """Return the names in the top two levels, where RabbitMQ has `mnesia/rabbit@HOST`."""
-    paths = (path for pattern in ("*", "*/*") for path in glob.iglob(pattern, root_dir=directory))
-    return " ".join(itertools.islice(paths, ENTRIES_MAX))
+    names = _names_in(directory, "")
+    inner = (name for parent in names for name in _names_in(directory, parent))
+    return " ".join(itertools.islice(itertools.chain(names, inner), ENTRIES_MAX))
+
+
+def _names_in(top: str, path: str) -> list[str]:
+    with contextlib.suppress(OSError), scan(top, path) as entries:
+        return [entry.name for entry in itertools.islice(entries, ENTRIES_MAX)]
+    return []
 
 
 def _may_hold_data(directory: str) -> bool:

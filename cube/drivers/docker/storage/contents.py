@@ -22,6 +22,7 @@ from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.labels import LABEL_TASK, Found, NodeLabels, Raw, time_ns
 from cube.drivers.docker.mounts import anonymous_mounts
 from cube.drivers.docker.storage.scratch import read_entry
+from cube.host.trees import scan
 from cube.model.ids import TaskId
 from cube.model.storage.anonymous import SCRATCH_PATHS, clean_path, is_within
 from cube.model.storage.operations import Contents
@@ -216,16 +217,16 @@ def has_newer_files(top: str, created_ns: int, started_ns: int, mounted: Contain
     times alone would miss what the task wrote before its latest start, at `started_ns`.
     `mounted` holds the relative paths of mount points. May raise OSError.
     """
-    pending, count = [top], 0
+    pending, count = [""], 0
     while pending:
-        with os.scandir(pending.pop()) as entries:
+        with scan(top, directory := pending.pop()) as entries:
             for entry in entries:
-                if entry.path.removeprefix(f"{top}/") in mounted:
+                if (path := posixpath.join(directory, entry.name)) in mounted:
                     continue
                 info, count = entry.stat(follow_symlinks=False), count + 1
                 is_new = stat.S_ISREG(info.st_mode) and info.st_mtime_ns > created_ns
                 if is_new or info.st_ctime_ns > started_ns or count > ENTRIES_MAX:
                     return True
                 if stat.S_ISDIR(info.st_mode):
-                    pending.append(entry.path)
+                    pending.append(path)
     return bool(count) and os.stat(top).st_mtime_ns > started_ns  # a file was deleted
