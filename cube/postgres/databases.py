@@ -37,6 +37,7 @@ from cube.volumes.adapters.archives import unpack
 from cube.volumes.adapters.staging import EngineStaging
 from cube.volumes.adapters.toolbox import VOLUMES, Tool, Toolbox, ToolMount
 from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space
 
 TOOL_TIMEOUT_S = 600.0
@@ -123,6 +124,7 @@ class NodeDatabases:
 
     async def _run_tool(self, script: str, engine_name: str, *arguments: str) -> None:
         tool = Tool(
+            purpose=Purpose.EDIT_DATABASE,
             argv=("sh", "-c", script, f"{VOLUMES}/data", *arguments),
             mounts=(ToolMount(engine_name, "data", is_writable=True),),
         )
@@ -139,7 +141,7 @@ class NodeDatabases:
         if database_task(self.states.state, self.node_id, name) is None:
             yield None
             return
-        async with self.staging().empty(name) as volume:
+        async with self.staging().empty() as volume:
             async with contextlib.AsyncExitStack() as stack:
                 try:
                     found = await stack.enter_async_context(self.connect(name))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
@@ -31,21 +30,38 @@ from cube.postgres.databases import NodeDatabases
 from cube.postgres.workers import is_accepted
 from cube.volumes import backup_runners
 from cube.volumes.adapters.restic import WORK_TIMEOUT_S, Restic
+from cube.volumes.adapters.tool_shell import open_shell, output_of
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, ToolMount
-from cube.volumes.core.moves import app_of_volume
+from cube.volumes.core.moves import app_of_volume, copy_limit_s
 from cube.volumes.core.restic_listing import ListedSnapshot
+from cube.volumes.core.tools import Purpose
 from cube.volumes.moves import check_space, pull_images
 from cube.volumes.operation_loop import RunningOperation
 
 UPLOAD_TIMEOUT_S = 3_600.0
 _DATA, _WAL = f"{VOLUMES}/data", f"{VOLUMES}/wal"
-# restic would only warn about a file that the server has dropped, which begins with the oldest.
-_UPLOAD = """
-has_oldest() {{ [ -e {oldest} ] || {{ echo 'the server has already removed the WAL'; exit 1; }}; }}
-cd {directory} 2>&1 && has_oldest && restic "$@" 2>&1 && has_oldest
+# Ordinary pieces are staged in memory, so that they neither wear the disk nor need space on it.
+MEMORY_BYTES_MAX = 2 * archive.PIECE_BYTES
+# Copy up to $2 bytes of each of the files $3... in the directory $1. Only their contents leave the
+# task's volume. The server reuses its oldest file first, so that must still exist afterwards.
+_STAGE = f"""
+cd "$1" || exit
+bytes_max=$2
+shift 2
+require() {{ [ -e "$1" ] || {{ echo 'the server has already removed the WAL' >&2; exit 1; }}; }}
+for name; do
+    require "$name"
+    [ -L "$name" ] || [ ! -f "$name" ] || head -c "$bytes_max" <"$name" >"{_WAL}/$name" || exit
+done
+require "$1"
 """
-# Each piece gets an empty directory, so that restic follows no link that an earlier one has planted.
-_DOWNLOAD = f'restic "$@" 2>&1 && mv -f -t {_WAL} {_WAL}/new/[0-9A-F]* 2>&1 && rm -r {_WAL}/new'
+_UPLOAD = f'cd {_WAL} 2>&1 && exec restic "$@" -- * 2>&1'
+# Release 0.4.0 uploaded whatever the task had put there, including what its links led to. Each piece
+# therefore gets an empty directory, and only the regular files at its top are kept.
+_DOWNLOAD = f"""
+exec 2>&1
+restic "$@" && find {_WAL}/new -maxdepth 1 -type f -exec mv -f -t {_WAL} {{}} + && rm -r {_WAL}/new
+"""
 
 
 @dataclass
@@ -68,7 +84,7 @@ class NodeArchives:
     @contextlib.asynccontextmanager
     async def _store(self, name: str) -> AsyncIterator[_Store]:
         # Without a cache, restic would download an index file for every earlier upload each time.
-        async with self.databases.staging().empty(name) as cache:
+        async with self.databases.staging().empty() as cache:
             yield _Store(self, name, ToolMount(cache, SCRATCH.lstrip("/"), True, parent=""))
 
     async def _start_backup(self, name: str) -> bool:
@@ -96,16 +112,21 @@ class NodeArchives:
         record = await backup_runners.restore(operation, restic, disk, replay.base.snapshot)
         await check_space(disk, sum(one.end - one.start for one in replay.pieces))
         data = ToolMount(engine_name(written_names(request)[0], request.id), "data", True)
-        locate = Tool(argv=("sh", "-c", recovery.LOCATE, _DATA), mounts=(data,))
+        locate = Tool(
+            purpose=Purpose.LOCATE_DATABASE,
+            argv=("sh", "-c", recovery.LOCATE, _DATA),
+            mounts=(data,),
+        )
         owner, _, directory = (await self._run(locate)).partition(" ")
-        async with databases.staging().empty(name) as volume:
-            wal = ToolMount(volume, "wal", is_writable=True)
-            for piece in replay.pieces:
-                arguments = "restore", "--no-lock", f"--target={_WAL}/new", "--", piece.snapshot
-                await restic.run(*arguments, access=Tool(argv=(), mounts=(wal,)), script=_DOWNLOAD)
+        async with databases.staging().empty() as volume:
+            await download(restic, replay.pieces, volume)
             target = str(replay.pieces[-1].timeline), recovery.target_time(at_ms)
             argv = "sh", "-c", recovery.RECOVER, "sh", directory, _WAL, *target
-            await self._run(Tool(argv=argv, mounts=(data, wal), image=image, user=owner))
+            mounts = data, ToolMount(volume, "wal")
+            # The task chose the owner, even root. That gains it nothing here, without capabilities.
+            await self._run(
+                Tool(purpose=Purpose.REPLAY_WAL, argv=argv, mounts=mounts, image=image, user=owner)
+            )
         return record
 
     async def _run(self, tool: Tool) -> str:
@@ -141,6 +162,7 @@ class _Store:
         self._databases = databases = archives.databases
         self._volume = databases.states.state.storage.data_of(databases.node_id, name).engine_name
         self._path = ""  # of the data directory in the volume
+        self._segment_bytes = 0
 
     @property
     def _owner_tag(self) -> str:
@@ -152,6 +174,7 @@ class _Store:
                 return None
             self._path, psql = connection.path, connection.primary.psql
             position = await wal_position(psql)
+            self._segment_bytes = position.segment_bytes
             return position if position.activity == unless else await commit_marker(psql)
 
     async def read(self) -> Archive:
@@ -161,17 +184,43 @@ class _Store:
     async def upload(self, piece: Piece, files: Sequence[str]) -> None:
         if not files:
             raise VolumeFailed(FailureCode.NO_DATA, self._name)
-        directory = shlex.quote(f"{_DATA}/{self._path}/pg_wal")
-        await self._repository().run(
-            *("backup", "--quiet", "--force", "--host=cube"),
-            *(f"--tag={self._owner_tag}", f"--tag={piece.tag}", *files),
-            access=Tool(argv=(), mounts=(ToolMount(self._volume, "data"), self._cache)),
-            script=_UPLOAD.format(directory=directory, oldest=files[0]),
-            timeout_s=UPLOAD_TIMEOUT_S,
-        )
+        async with self._staged(files) as volume:
+            mounts = ToolMount(volume, "wal"), self._cache
+            await self._repository().run(
+                *("backup", "--quiet", "--force", "--host=cube"),
+                *(f"--tag={self._owner_tag}", f"--tag={piece.tag}"),
+                access=Tool(purpose=Purpose.UPLOAD_WAL, mounts=mounts),
+                script=_UPLOAD,
+                timeout_s=UPLOAD_TIMEOUT_S,
+            )
+
+    @contextlib.asynccontextmanager
+    async def _staged(self, files: Sequence[str]) -> AsyncIterator[str]:
+        """Yield a Docker volume with copies of these files in pg_wal, which no task can change."""
+        databases = self._databases
+        size_bytes = len(files) * self._segment_bytes
+        memory_bytes = size_bytes if size_bytes <= MEMORY_BYTES_MAX else 0
+        if not memory_bytes:
+            await check_space(databases.disk(), size_bytes)
+        async with databases.staging().empty(memory_bytes=memory_bytes) as volume:
+            mounts = ToolMount(self._volume, "data"), ToolMount(volume, "wal", is_writable=True)
+            async with open_shell(databases.toolbox(), Purpose.STAGE_WAL, mounts, ()) as shell:
+                arguments = f"{_DATA}/{self._path}/pg_wal", str(self._segment_bytes), *files
+                output_of(await shell.run(_STAGE, *arguments, timeout_s=copy_limit_s(size_bytes)))
+                yield volume  # the shell keeps a volume in memory mounted
 
     async def forget(self, snapshots: Sequence[str]) -> None:
         await self._repository().forget(snapshots)
+
+
+async def download(restic: Restic, pieces: Sequence[Piece], volume: str) -> None:
+    """Put the pieces' files into an empty staging volume."""
+    access = Tool(
+        purpose=Purpose.DOWNLOAD_WAL, mounts=(ToolMount(volume, "wal", is_writable=True),)
+    )
+    for piece in pieces:
+        arguments = "restore", "--no-lock", f"--target={_WAL}/new", "--", piece.snapshot
+        await restic.run(*arguments, access=access, script=_DOWNLOAD)
 
 
 def _owner_tag(state: ClusterState, node_id: NodeId, name: str) -> str:

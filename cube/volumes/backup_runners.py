@@ -124,9 +124,13 @@ async def restore(
     if missing := [name for name in request.names if name not in sizes]:
         raise VolumeFailed(FailureCode.NO_DATA, missing[0])
     await check_space(disk, sum(sizes[name] for name in request.names))
+    existing = await disk.names()
     copies = {}
     for name, written in zip(request.names, written_names(request), strict=True):
         copies[name] = engine_name(written, request.id)
+        # A request can repeat an old id. restic would write through the links in that copy.
+        if copies[name] in existing:
+            raise VolumeFailed(FailureCode.NAME_TAKEN, copies[name])
         await disk.create(copies[name], app_of_volume(operation.state, written))
     snapshot = found[0].snapshot
     await repository.restore(snapshot.id, copies, operation.report)

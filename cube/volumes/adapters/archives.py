@@ -27,6 +27,7 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
     ToolResult,
 )
+from cube.volumes.core.tools import Purpose
 
 CHUNK_BYTES = 256 << 10
 STALL_S = 900.0  # tar may scan a large sparse file, or the disk may be flushed, for this long
@@ -106,9 +107,16 @@ class _Script:
 
 
 @contextlib.asynccontextmanager
-async def _started(toolbox: Toolbox, text: str, mount: ToolMount) -> AsyncIterator[_Script]:
+async def _started(
+    toolbox: Toolbox, purpose: Purpose, text: str, mount: ToolMount
+) -> AsyncIterator[_Script]:
     mark = secrets.token_hex(16)
-    tool = Tool(argv=("sh", "-c", _FRAME.format(text), mark), mounts=(mount,), programs=("tar",))
+    tool = Tool(
+        purpose=purpose,
+        argv=("sh", "-c", _FRAME.format(text), mark),
+        mounts=(mount,),
+        programs=("tar",),
+    )
     async with toolbox.attach(tool) as attached:
         yield _Script(attached, mark)
 
@@ -123,13 +131,14 @@ async def pack(toolbox: Toolbox, engine_name: str) -> AsyncIterator[AsyncIterato
         if script.result.exit_code:
             raise VolumeFailed(FailureCode.TRANSFER, script.result.message)
 
-    async with _started(toolbox, _PACK, ToolMount(engine_name, "data")) as script:
+    async with _started(toolbox, Purpose.PACK, _PACK, ToolMount(engine_name, "data")) as script:
         yield checked(script)
 
 
 async def unpack(toolbox: Toolbox, engine_name: str, chunks: AsyncIterator[bytes]) -> None:
     """Fill an empty volume from an archive, and flush it. Raise VolumeFailed unless it is whole."""
-    async with _started(toolbox, _UNPACK, ToolMount(engine_name, "data", True)) as script:
+    mount = ToolMount(engine_name, "data", is_writable=True)
+    async with _started(toolbox, Purpose.UNPACK, _UNPACK, mount) as script:
         try:
             async with asyncio.TaskGroup() as group:
                 checking = group.create_task(_check_unpacking(script))

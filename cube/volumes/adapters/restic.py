@@ -24,6 +24,7 @@ from cube.volumes.adapters.toolbox import (
 )
 from cube.volumes.core import restic_output as output
 from cube.volumes.core.restic_listing import ListedSnapshot, Listing
+from cube.volumes.core.tools import Purpose
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 COMMAND_TIMEOUT_S = 120.0
@@ -59,7 +60,8 @@ umask 022
 _HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs that a backend needs
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
-NO_ACCESS = Tool(argv=())
+NO_ACCESS = Tool(purpose=Purpose.MANAGE_REPOSITORY)
+_SCRATCH_ONLY = Tool(purpose=Purpose.CHECK_REPOSITORY, has_scratch=True)
 
 _log = logging.getLogger(__name__)
 
@@ -205,9 +207,10 @@ class Restic:
         arguments += [f"--time={output.format_time(at_ms)}", *(f"--tag={tag}" for tag in tags)]
         arguments += [f"{VOLUMES}/{name}" for name in volumes]
         mounts = tuple(ToolMount(engine_name, name) for name, engine_name in volumes.items())
+        access = Tool(purpose=Purpose.BACK_UP, mounts=mounts)
         try:
             async with asyncio.timeout(stall_s) as stall:
-                await self.run(*arguments, access=Tool(argv=(), mounts=mounts), on_line=on_line)
+                await self.run(*arguments, access=access, on_line=on_line)
         except TimeoutError:
             raise VolumeFailed(FailureCode.UNREACHABLE, "the upload made no progress") from None
         except _ResticFailed:
@@ -241,19 +244,19 @@ class Restic:
             if message is not None and message.message_type in ("status", "summary"):
                 on_progress(CopyProgress(message.bytes_restored, message.total_bytes))
 
-        access = Tool(argv=(), mounts=mounts)
+        access = Tool(purpose=Purpose.RESTORE, mounts=mounts)
         await self._restore(
             snapshot, access, f"--target={RESTORE_ROOT}", *includes, on_line=on_line
         )
         paths = [mount.path for mount in mounts]
-        flush = Tool(argv=("sync", "-f", *paths), mounts=mounts)
+        flush = Tool(purpose=Purpose.FLUSH, argv=("sync", "-f", *paths), mounts=mounts)
         result = await self._toolbox.run(flush, timeout_s=WORK_TIMEOUT_S)
         if result.exit_code:
             raise VolumeFailed(FailureCode.ENGINE, result.message)
 
     async def try_restore(self, snapshot: str, *, has_free_space: bool) -> None:
         if has_free_space:
-            await self._restore(snapshot, Tool(argv=(), has_scratch=True), f"--target={SCRATCH}")
+            await self._restore(snapshot, _SCRATCH_ONLY, f"--target={SCRATCH}")
         else:
             await self.run("dump", "--no-lock", "--", snapshot, VOLUMES, script=RUN_SILENTLY)
 
@@ -275,10 +278,10 @@ class Restic:
             await self.run("forget", "--", *snapshots[start : start + FORGET_BATCH_MAX])
 
     async def prune(self) -> None:
-        await self.run("prune", access=Tool(argv=(), has_scratch=True))
+        await self.run("prune", access=_SCRATCH_ONLY)
 
     async def check(self) -> None:
-        await self.run("check", access=Tool(argv=(), has_scratch=True))
+        await self.run("check", access=_SCRATCH_ONLY)
 
     async def run(
         self,
@@ -320,14 +323,12 @@ class Restic:
         address = self._variables["RESTIC_REPOSITORY"]
         backend = address.partition(":")[0]
         script = _READ_VARIABLES + (_SET_UP_SSH if backend == "sftp" else "") + script
-        directories = (address,) if address.startswith("/") else ()
         return dataclasses.replace(
             access,
             argv=("sh", "-c", script, "restic", *options, *arguments),
             programs=("restic", *_HELPERS.get(backend, ())),
             env={"RESTIC_PROGRESS_FPS": "1", "RCLONE_CONFIG": "/dev/null"},
-            host_directories=(*access.host_directories, *directories),
-            has_network=True,
+            repository=address,
         )
 
     async def _run_once(

@@ -23,6 +23,7 @@ from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.toolbox import Tool
 from cube.volumes.core.cluster_backups import KEEP, ClusterSnapshot, Part, cluster_snapshots
 from cube.volumes.core.restic_output import format_time
+from cube.volumes.core.tools import Purpose
 
 ROOT = "/cluster"
 STATE_FILE, KEYS_FILE = "state.snapshot", "keys.json"
@@ -49,7 +50,7 @@ async def download(restic: Restic, snapshot: str, part: Part, parent: Path) -> P
     May raise VolumeFailed.
     """
     target = str(parent.resolve())
-    access = Tool(argv=(), host_directories=(target,), has_scratch=True)
+    access = Tool(purpose=Purpose.RESTORE_CLUSTER, host_directories=(target,), has_scratch=True)
     arguments = ("restore", snapshot, "--no-lock", "--verify", "--target", target)
     await restic.run(*arguments, access=access, script=_RESTORE)
     return Path(f"{target}{ROOT}/{part.value}")
@@ -139,5 +140,7 @@ async def _back_up(
         f"--tag={part.tag(state.cluster_id)}",
         f"--exclude={path}/*/*",  # skip unfinished and damaged blobs
         path,
-        access=Tool(argv=(), readable_directories={path: str(directory.resolve())}),
+        access=Tool(
+            purpose=Purpose.BACK_UP_CLUSTER, readable_directories={path: str(directory.resolve())}
+        ),
     )

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mappi
 from dataclasses import dataclass, field
 
 from cube.asyncutil.turns import Turns
+from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId, TaskId
@@ -22,6 +23,7 @@ from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount, ToolResul
 from cube.volumes.core import staging_scripts as scripts
 from cube.volumes.core.moves import copy_limit_s, space_needed_bytes
 from cube.volumes.core.standby_rounds import thawed_ms_min
+from cube.volumes.core.tools import Purpose
 
 log = logging.getLogger(__name__)
 
@@ -192,10 +194,14 @@ class EngineStaging:
             yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=freeze_ms)
 
     @contextlib.asynccontextmanager
-    async def empty(self, name: str) -> AsyncIterator[str]:
-        """Yield an empty Docker volume for a copy of `name`, which is deleted when the block ends."""
-        async with self._temporary({name: name}) as (_, copies):
-            yield copies[name]
+    async def empty(self, *, memory_bytes: int = 0) -> AsyncIterator[str]:
+        """Yield an empty Docker volume, which is deleted when the block ends.
+
+        With `memory_bytes`, it is a tmpfs of that size, which keeps its files only while a running
+        container mounts it.
+        """
+        async with self._temporary({}, memory_bytes) as (volume, _):
+            yield volume
 
     @contextlib.asynccontextmanager
     async def open(self, volumes: Mapping[str, str]) -> AsyncIterator[Stage]:
@@ -218,12 +224,15 @@ class EngineStaging:
             *(ToolMount(copy, name, True, scripts.STAGING) for name, copy in copies.items()),
             ToolMount(notes, "all", True, "/notes"),
         )
-        async with self._shared.freezer.keeping_guard(), open_shell(self._toolbox, mounts) as shell:
+        async with (
+            self._shared.freezer.keeping_guard(),
+            open_shell(self._toolbox, Purpose.STAGE, mounts) as shell,
+        ):
             yield Stage(self._shared, shell, volumes, copies)
 
     @contextlib.asynccontextmanager
     async def _temporary(
-        self, volumes: Mapping[str, str]
+        self, volumes: Mapping[str, str], memory_bytes: int = 0
     ) -> AsyncIterator[tuple[str, dict[str, str]]]:
         """Create Docker volumes for the notes and for the copies, and yield their names."""
         notes = f"{self._prefix}{entropy.short_id()}"
@@ -232,7 +241,10 @@ class EngineStaging:
         self._in_use.update(temporary)
         try:
             for name in temporary:
-                await self._disk.create(name)
+                if memory_bytes:
+                    await self._create_in_memory(name, memory_bytes)
+                else:
+                    await self._disk.create(name)
             yield notes, copies
         finally:
             self._in_use.difference_update(temporary)
@@ -241,3 +253,10 @@ class EngineStaging:
                     await self._disk.remove(name)
             except VolumeFailed as error:  # `recover` retries the removal
                 log.warning("staging_not_removed volume=%s reason=%r", notes, str(error))
+
+    async def _create_in_memory(self, name: str, size_bytes: int) -> None:
+        labels = {LABEL_CLUSTER: self._toolbox.cluster_id}
+        options = {"type": "tmpfs", "device": "tmpfs", "o": f"size={size_bytes}"}
+        await self._toolbox.call(
+            lambda client: client.create_volume(name, driver_opts=options, labels=labels)
+        )

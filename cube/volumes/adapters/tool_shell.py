@@ -23,6 +23,7 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
     ToolResult,
 )
+from cube.volumes.core.tools import Purpose
 
 # Everything in the container is killed when the agent's connection closes or the shell dies.
 _SHELL = "{ cat; kill -KILL -1; } | { sh; kill -KILL -1; }"
@@ -61,9 +62,14 @@ class ToolShell:
 
 
 @contextlib.asynccontextmanager
-async def open_shell(toolbox: Toolbox, mounts: tuple[ToolMount, ...]) -> AsyncIterator[ToolShell]:
-    """Start a helper container that has rsync, and kill it when the block ends."""
-    tool = Tool(argv=("sh", "-c", _SHELL), mounts=mounts, programs=("rsync", "md5sum"))
+async def open_shell(
+    toolbox: Toolbox,
+    purpose: Purpose,
+    mounts: tuple[ToolMount, ...],
+    programs: tuple[str, ...] = ("rsync", "md5sum"),
+) -> AsyncIterator[ToolShell]:
+    """Start a helper container with a shell, and kill it when the block ends."""
+    tool = Tool(purpose=purpose, argv=("sh", "-c", _SHELL), mounts=mounts, programs=programs)
     async with toolbox.attach(tool) as attached:
         yield ToolShell(attached)
 

@@ -30,12 +30,14 @@ from cube.drivers.docker.engine.connection import (
 )
 from cube.drivers.docker.engine.engine import Client, Engine, describe
 from cube.drivers.docker.engine.frames import Frames
+from cube.drivers.docker.image_store import with_image_labels_cleared
 from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.host import entropy
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
 from cube.volumes.adapters.toolbox_image import ToolsImage, ensure_image, plan_image
+from cube.volumes.core.tools import Mounts, Purpose, Trust
 
 log = logging.getLogger(__name__)
 
@@ -101,8 +103,10 @@ class Tool:
 
     `argv` and `env` are visible in `docker inspect`, so send credentials through standard input.
 
+    - `purpose`: its row in the table of helper containers. ValueError is raised if it exceeds that.
     - `programs`: what the command runs besides argv[0] and toolbox_image.UTILITIES.
-    - `has_network`: gives the container the host's network.
+    - `repository`: the address of the repository whose credentials the command gets. The container
+      then has the host's network, and mounts the repository if that is a directory.
     - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the container. /tmp is
       always writable, but counts as memory.
     - `host_directories`: existing directories of the host, which are writable at the same path.
@@ -110,17 +114,31 @@ class Tool:
     - `image`: a job's image to run instead of Cube's, as `user` and without any capabilities.
     """
 
-    argv: tuple[str, ...]
+    purpose: Purpose
+    argv: tuple[str, ...] = ()
     mounts: tuple[ToolMount, ...] = ()
     programs: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
-    has_network: bool = False
+    repository: str = ""
     has_scratch: bool = False
     host_directories: tuple[str, ...] = ()
     readable_directories: Mapping[str, str] = field(default_factory=dict)
     memory_bytes: int = MEMORY_BYTES
     image: str = ""
     user: str = ""
+
+    def __post_init__(self) -> None:
+        purpose = self.purpose
+        for mount in self.mounts:
+            if not purpose.may_mount(mount.engine_name, is_writable=mount.is_writable):
+                raise ValueError(f"{purpose.name} must not mount {mount.engine_name}")
+        has_directories = self.host_directories or self.readable_directories
+        if has_directories and purpose.mounts is not Mounts.AGENT_DIRECTORY:
+            raise ValueError(f"{purpose.name} must not mount a directory of the host")
+        if self.repository and purpose.trust is not Trust.CREDENTIALS:
+            raise ValueError(f"{purpose.name} must not use the repository")
+        if bool(self.image) != (purpose.trust is Trust.JOB_IMAGE):
+            raise ValueError(f"{purpose.name} has the wrong kind of image")
 
 
 @dataclass(frozen=True)
@@ -417,7 +435,7 @@ class Toolbox:
             "HostConfig": host_config(tool, is_remapped=is_remapped),
         }
         # A request cannot be cancelled, so let it finish before the container is removed.
-        create = partial(_create, name, request, tool.mounts, self._check_mount)
+        create = partial(_create, name, request, tool, self._check_mount)
         creating = asyncio.create_task(self.call(create))
         stack.push_async_callback(self._discard, name, creating)
         await asyncio.shield(creating)
@@ -489,7 +507,11 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         }
         for mount in tool.mounts
     ]
-    mounts += [{"Type": "bind", "Source": path, "Target": path} for path in tool.host_directories]
+    repository = (tool.repository,) if tool.repository.startswith("/") else ()
+    mounts += [
+        {"Type": "bind", "Source": path, "Target": path}
+        for path in (*tool.host_directories, *repository)
+    ]
     mounts += [
         {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
         for target, source in tool.readable_directories.items()
@@ -503,7 +525,7 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         "Mounts": mounts,
         "Tmpfs": {"/tmp": "rw,noexec,nosuid,nodev"},
         "ReadonlyRootfs": True,
-        "NetworkMode": network if tool.has_network else "none",
+        "NetworkMode": network if tool.repository else "none",
         "IpcMode": "none",
         "CapDrop": ["ALL"],
         "CapAdd": [] if tool.image else list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES),
@@ -518,16 +540,18 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
 def _create(
     name: str,
     request: dict[str, Any],
-    mounts: tuple[ToolMount, ...],
+    tool: Tool,
     check_mount: CheckMount,
     client: Client,
 ) -> None:
-    for mount in mounts:  # Docker would silently create a missing volume as an empty one
+    for mount in tool.mounts:  # Docker would silently create a missing volume as an empty one
         try:
             labels = client.inspect_volume(mount.engine_name).get("Labels") or {}
         except docker.errors.NotFound:
             raise VolumeFailed(FailureCode.NO_DATA, mount.name) from None
         check_mount(mount.engine_name, labels)
+    if tool.image:  # its labels could make the container look like another job's task
+        request = dict(with_image_labels_cleared(client, request))
     client.create_container_from_config(request, name)  # type: ignore[no-untyped-call]
 
 

@@ -14,6 +14,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.volumes import VolumeUsage
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, Toolbox, ToolMount, is_tool
+from cube.volumes.core.tools import Purpose
 
 MEASURE_TIMEOUT_S = 600.0
 COPY_TIMEOUT_S = 12 * 3600.0
@@ -39,7 +40,9 @@ class EngineVolumeDisk:
 
     async def usage(self, name: str) -> VolumeUsage | None:
         tool = Tool(
-            argv=("sh", "-c", MEASURE, f"{VOLUMES}/data"), mounts=(ToolMount(name, "data"),)
+            purpose=Purpose.MEASURE_VOLUME,
+            argv=("sh", "-c", MEASURE, f"{VOLUMES}/data"),
+            mounts=(ToolMount(name, "data"),),
         )
         try:
             size_bytes, inodes = await self._two_numbers(tool)
@@ -50,7 +53,11 @@ class EngineVolumeDisk:
         return VolumeUsage(size_bytes, inodes - 1)  # the volume's own directory does not count
 
     async def free_bytes(self) -> int:
-        tool = Tool(argv=("stat", "-f", "-c", "%a %S", SCRATCH), has_scratch=True)
+        tool = Tool(
+            purpose=Purpose.MEASURE_DISK,
+            argv=("stat", "-f", "-c", "%a %S", SCRATCH),
+            has_scratch=True,
+        )
         blocks, block_bytes = await self._two_numbers(tool)
         return blocks * block_bytes
 
@@ -65,6 +72,7 @@ class EngineVolumeDisk:
 
     async def copy(self, source: str, target: str) -> None:
         tool = Tool(
+            purpose=Purpose.COPY,
             argv=("sh", "-c", COPY, f"{VOLUMES}/source", f"{VOLUMES}/target"),
             mounts=(ToolMount(source, "source"), ToolMount(target, "target", is_writable=True)),
         )

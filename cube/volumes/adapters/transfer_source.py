@@ -25,6 +25,7 @@ from cube.volumes.adapters.tool_shell import ToolShell, open_shell, output_of
 from cube.volumes.adapters.toolbox import AttachedTool, Toolbox, ToolMount
 from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
+from cube.volumes.core.tools import Purpose
 from cube.volumes.core.transfer_scripts import note_script, result_of, send_script
 
 HELLO_TIMEOUT_S = 10.0  # includes the time for this node's state to catch up with the target's
@@ -109,7 +110,8 @@ class _Session:
 
     async def run(self) -> None:
         mounts = tuple(ToolMount(found, name) for name, found in self._engine_names.items())
-        shell = await self._stack.enter_async_context(open_shell(self._source.toolbox, mounts))
+        opening = open_shell(self._source.toolbox, Purpose.SEND, mounts)
+        shell = await self._stack.enter_async_context(opening)
         reply = t.Reply()
         while True:
             self._link.send(reply)

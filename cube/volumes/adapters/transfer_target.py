@@ -17,6 +17,7 @@ from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.adapters.transfer_sockets import TransferTls, connect
 from cube.volumes.adapters.transfer_source import until_ended
 from cube.volumes.core import transfer as t
+from cube.volumes.core.tools import Purpose
 from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, receive_script, result_of
 
 REPLY_TIMEOUT_S = 1800.0  # a last resort, because the source limits each of its own steps
@@ -80,7 +81,7 @@ class Receiver:
         """Return the helper container that writes to the volumes, given their Docker names."""
         mounts = tuple(ToolMount(found, name, is_writable=True) for name, found in volumes.items())
         if mounts not in self._shells:
-            opening = open_shell(self._toolbox, mounts)
+            opening = open_shell(self._toolbox, Purpose.RECEIVE, mounts)
             self._shells[mounts] = await self._stack.enter_async_context(opening)
         return self._shells[mounts]
 

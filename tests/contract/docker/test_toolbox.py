@@ -23,6 +23,7 @@ from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.volumes.adapters.toolbox import LABEL_TOOL, Tool, Toolbox, ToolMount, ToolResult
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
+from cube.volumes.core.tools import Purpose
 from tests.contract.docker_rig import IMAGE, DockerRig
 
 pytestmark = pytest.mark.docker
@@ -34,11 +35,12 @@ import asyncio, sys
 from cube.drivers.docker.engine.engine import Engine
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.volumes.adapters.toolbox import Tool, Toolbox
+from cube.volumes.core.tools import Purpose
 
 async def main(host, cluster_id):
     toolbox = Toolbox(Engine(DockerSettings(host=host)), cluster_id, "killed")
-    async with toolbox.prepare(Tool(argv=("sleep", "1000"))):
-        tool = Tool(argv=("sh", "-c", "trap '' INT; echo running; sleep 1000"))
+    async with toolbox.prepare(Tool(purpose=Purpose.STAGE, argv=("sleep", "1000"))):
+        tool = Tool(purpose=Purpose.STAGE, argv=("sh", "-c", "trap '' INT; echo running; sleep 1000"))
         await toolbox.run(tool, timeout_s=None, on_line=lambda line: print(line, flush=True))
 
 asyncio.run(main(*sys.argv[1:]))
@@ -53,7 +55,7 @@ async def toolbox(rig: DockerRig) -> AsyncIterator[Toolbox]:
 
 
 def script(text: str, *mounts: ToolMount) -> Tool:
-    return Tool(argv=("sh", "-c", text), mounts=mounts)
+    return Tool(purpose=Purpose.STAGE, argv=("sh", "-c", text), mounts=mounts)
 
 
 async def new_volume(rig: DockerRig, toolbox: Toolbox) -> tuple[str, Path]:
@@ -140,6 +142,7 @@ async def test_rsync_keeps_owner_mode_attributes_and_devices_when_confined(
     os.chown(old, 999, 998)
     old.chmod(0o700)
     tool = Tool(
+        purpose=Purpose.STAGE,
         argv=("rsync", "-aHAX", "--numeric-ids", "/volumes/old/", "/volumes/new/"),
         mounts=(ToolMount(source, "old"), ToolMount(target, "new", is_writable=True)),
     )
@@ -155,7 +158,7 @@ async def test_cancelled_tool_is_interrupted_and_then_removed(
     rig: DockerRig, toolbox: Toolbox, tmp_path: Path
 ) -> None:
     text = f"trap 'echo >{tmp_path}/cleaned; exit' INT; echo ready; while :; do sleep 0.1; done"
-    tool = replace(script(text), host_directories=(str(tmp_path),))
+    tool = replace(script(text), purpose=Purpose.RESTORE_CLUSTER, host_directories=(str(tmp_path),))
     is_ready = asyncio.Event()
     running = asyncio.create_task(
         toolbox.run(tool, timeout_s=PATIENCE_S, on_line=lambda _: is_ready.set())
@@ -170,7 +173,7 @@ async def test_cancelled_tool_is_interrupted_and_then_removed(
 
 async def test_run_fails_when_tool_exceeds_its_timeout(rig: DockerRig, toolbox: Toolbox) -> None:
     with pytest.raises(VolumeFailed, match="did not finish"):
-        await toolbox.run(Tool(argv=("sleep", "1000")), timeout_s=0.2)
+        await toolbox.run(Tool(purpose=Purpose.STAGE, argv=("sleep", "1000")), timeout_s=0.2)
     assert rig.containers() == []
 
 
@@ -220,7 +223,10 @@ async def test_attached_tool_exchanges_data_on_its_socket_and_exits_at_end_of_in
 @pytest.mark.parametrize(
     ("tool", "failure"),
     [
-        (Tool(argv=("sh",), programs=("absent",)), VolumeFailure(FailureCode.NO_TOOLS, "absent")),
+        (
+            Tool(purpose=Purpose.STAGE, argv=("sh",), programs=("absent",)),
+            VolumeFailure(FailureCode.NO_TOOLS, "absent"),
+        ),
         (script("", ToolMount("absent.cube-1", "db")), VolumeFailure(FailureCode.NO_DATA, "db")),
     ],
 )

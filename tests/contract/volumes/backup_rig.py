@@ -33,8 +33,8 @@ class BackupRig:
             node_id=rig.node_id,
         )
 
-    async def new_volume(self) -> str:
-        name = f"test-{secrets.token_hex(4)}"
+    async def new_volume(self, prefix: str = "") -> str:
+        name = f"{prefix}test-{secrets.token_hex(4)}"
         await self.disk.create(name)
         return name
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import STAGING_PREFIX
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.core.cluster_backups import Part
 from tests.contract.volumes.backup_rig import BackupRig
@@ -52,7 +53,7 @@ async def test_volume_and_cluster_come_back_from_the_repository(
     node: BackupRig, site: Site
 ) -> None:
     await site.archive.save(Part.STATE, a_world().state)
-    volume, copy = await node.new_volume(), await node.new_volume()
+    volume, copy = await node.new_volume(STAGING_PREFIX), await node.new_volume(STAGING_PREFIX)
     (node.path(volume) / "data").write_text("rows")
     snapshot = await site.restic.back_up({"db": volume}, ["volume:db@a"], AT_MS, lambda _: None)
     await site.restic.restore(snapshot, {"db": copy}, lambda _: None)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode
+from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.model.storage.repository import restic_environment
 from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import restic as restic_module
@@ -57,7 +57,10 @@ async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(
     node: BackupRig, s3: S3Server
 ) -> None:
     restic = opened(node, s3.address())
-    volumes = {"db": await node.new_volume(), "db2": await node.new_volume()}
+    volumes = {
+        "db": await node.new_volume(STAGING_PREFIX),
+        "db2": await node.new_volume(STAGING_PREFIX),
+    }
     plant_odd_files(node.path(volumes["db"]))
     with (node.path(volumes["db"]) / "holes").open("wb") as file:
         file.truncate(HOLE_BYTES)
@@ -72,7 +75,7 @@ async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(
     assert (stored.snapshot.id, stored.snapshot.at_ms) == (snapshot, AT_MS)
     assert (stored.snapshot.series, stored.sizes) == (series, {"db": 30, "db2": 4})
 
-    copy = await node.new_volume()
+    copy = await node.new_volume(STAGING_PREFIX)
     reports: list[CopyProgress] = []
     await restic.restore(snapshot, {"db": copy}, reports.append)
     if s3.restic("version").split()[1] >= "0.16":
@@ -117,7 +120,7 @@ async def test_backup_stops_retrying_when_the_server_cannot_store_its_lock(
     node: BackupRig, s3: S3Server
 ) -> None:
     s3.restic("init")
-    volumes, locks = {"db": await node.new_volume()}, s3.root / "backups/locks"
+    volumes, locks = {"db": await node.new_volume(STAGING_PREFIX)}, s3.root / "backups/locks"
     locks.mkdir(exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", locks], check=True)
     try:
@@ -150,7 +153,7 @@ async def test_backup_reports_the_lock_of_a_killed_restic_and_continues_once_it_
         if progress.awaits_lock:
             subprocess.run([*local, "unlock", "--remove-all"], check=True)
 
-    volumes = {"db": await node.new_volume()}
+    volumes = {"db": await node.new_volume(STAGING_PREFIX)}
     restic = opened(node, str(repository), credentials="")
     assert await restic.back_up(volumes, volume_tags({"db": "mine"}), AT_MS, unlock)
     assert reports[0].awaits_lock
@@ -169,7 +172,7 @@ async def test_ensure_gives_up_when_server_never_answers(
 async def test_forget_removes_only_the_named_snapshots_and_trial_finds_damage(
     node: BackupRig, s3: S3Server
 ) -> None:
-    restic, volume = opened(node, s3.address()), await node.new_volume()
+    restic, volume = opened(node, s3.address()), await node.new_volume(STAGING_PREFIX)
     s3.restic("init")
     for days, series in ((0, "mine"), (1, "other")):
         time = format_time(AT_MS + days * DAY_MS)[:19]

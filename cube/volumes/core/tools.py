@@ -1,0 +1,74 @@
+"""The table of all helper containers: what each may mount, and what it knows.
+
+No process that holds a credential reads a directory that a task can write to. The task could swap a
+link into its path, and lead it to its own environment, its keys or the repository. Links in a copy
+that no longer changes are harmless, because restic stores and restores them without following them.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from cube.model.storage.copies import is_copy_name
+from cube.model.storage.operations import STAGING_PREFIX
+
+
+class Mounts(enum.Enum):
+    """What a helper container may mount, besides an empty scratch volume and its repository."""
+
+    NOTHING = enum.auto()
+    AGENT_DIRECTORY = enum.auto()
+    STAGING = enum.auto()  # temporary volumes, which only Cube's own programs write to
+    NEW_COPIES = enum.auto()  # volumes that were just created, and that no task has had yet
+    ANY_VOLUME = enum.auto()
+
+
+class Trust(enum.Enum):
+    """What runs in a helper container, and what it knows."""
+
+    CREDENTIALS = enum.auto()  # restic, with the repository's secrets and the host's network
+    PLAIN = enum.auto()  # Cube's programs, without secrets or a network
+    JOB_IMAGE = enum.auto()  # a job's programs, without secrets, a network or capabilities
+
+
+@enum.unique
+class Purpose(enum.Enum):
+    """A row of the table. Each belongs to one place in the code."""
+
+    MANAGE_REPOSITORY = "create, list, unlock and forget", Mounts.NOTHING, Trust.CREDENTIALS
+    CHECK_REPOSITORY = "check, prune and try a restore", Mounts.NOTHING, Trust.CREDENTIALS
+    BACK_UP = "back up a staging copy", Mounts.STAGING, Trust.CREDENTIALS
+    RESTORE = "restore a backup", Mounts.NEW_COPIES, Trust.CREDENTIALS
+    BACK_UP_CLUSTER = "back up the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
+    RESTORE_CLUSTER = "restore the state or the images", Mounts.AGENT_DIRECTORY, Trust.CREDENTIALS
+    UPLOAD_WAL = "upload staged WAL", Mounts.STAGING, Trust.CREDENTIALS
+    DOWNLOAD_WAL = "download WAL", Mounts.STAGING, Trust.CREDENTIALS
+
+    MEASURE_DISK = "measure the free space", Mounts.NOTHING, Trust.PLAIN
+    MEASURE_VOLUME = "measure a volume", Mounts.ANY_VOLUME, Trust.PLAIN
+    COPY = "copy data that was set aside", Mounts.ANY_VOLUME, Trust.PLAIN
+    FLUSH = "flush a restored copy", Mounts.NEW_COPIES, Trust.PLAIN
+    STAGE = "fill a staging copy, and send it to a standby", Mounts.ANY_VOLUME, Trust.PLAIN
+    SEND = "send a move's volumes through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
+    RECEIVE = "receive a move or a round through the agent", Mounts.ANY_VOLUME, Trust.PLAIN
+    PACK = "pack an export", Mounts.ANY_VOLUME, Trust.PLAIN
+    UNPACK = "unpack an import or a base backup", Mounts.ANY_VOLUME, Trust.PLAIN
+    EDIT_DATABASE = "arrange or detach a database's files", Mounts.ANY_VOLUME, Trust.PLAIN
+    STAGE_WAL = "copy WAL out of a running database", Mounts.ANY_VOLUME, Trust.PLAIN
+    LOCATE_DATABASE = "find a restored data directory", Mounts.NEW_COPIES, Trust.PLAIN
+
+    REPLAY_WAL = "replay WAL in a restored copy", Mounts.NEW_COPIES, Trust.JOB_IMAGE
+
+    def __init__(self, description: str, mounts: Mounts, trust: Trust) -> None:
+        self.description = description
+        self.mounts = mounts
+        self.trust = trust
+
+    def may_mount(self, engine_name: str, *, is_writable: bool) -> bool:
+        """Return True if this row allows the Docker volume. No job can name a staging volume."""
+        if engine_name.startswith(STAGING_PREFIX):
+            is_exposed = is_writable and self.trust is Trust.JOB_IMAGE
+            return not is_exposed and self.mounts not in (Mounts.NOTHING, Mounts.AGENT_DIRECTORY)
+        if self.mounts is Mounts.NEW_COPIES:
+            return is_copy_name(engine_name)
+        return self.mounts is Mounts.ANY_VOLUME

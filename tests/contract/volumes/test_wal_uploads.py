@@ -1,0 +1,107 @@
+"""Tests of uploading and downloading the WAL of a hostile database, with a real engine and restic."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import STAGING_PREFIX
+from cube.model.storage.repository import restic_environment
+from cube.postgres import wal_archives
+from cube.postgres.core.archive import Piece
+from cube.volumes.adapters.restic import Restic
+from cube.volumes.adapters.toolbox import Tool, ToolMount
+from cube.volumes.core.tools import Purpose
+from tests.contract.docker_rig import IMAGE
+from tests.contract.volumes.backup_rig import BackupRig
+
+pytestmark = [pytest.mark.docker, pytest.mark.promise("P3")]
+
+SEGMENT_BYTES = 1 << 20
+PIECE = Piece("a.1", 1, 0, SEGMENT_BYTES, 1)
+
+
+@pytest.fixture
+async def restic(node: BackupRig, tmp_path: Path) -> Restic:
+    (tmp_path / "backups").mkdir()
+    variables = restic_environment(str(tmp_path / "backups"), b"password", b"")
+    restic = Restic(node.toolbox, variables, claim=lambda: asyncio.sleep(0, True))
+    await restic.ensure()
+    return restic
+
+
+def plant_wal(directory: Path) -> list[str]:
+    """Create the file 01, and other entries with the names of WAL files. Return all names."""
+    (directory / "02/inner").mkdir(parents=True)
+    (directory / "02/inner/environ").write_text("stolen")
+    (directory / "01").write_text("wal")
+    (directory / "03").symlink_to("/proc/self/environ")
+    os.mkfifo(directory / "04")
+    return ["01", "02", "03", "04"]
+
+
+async def upload(node: BackupRig, restic: Restic, volume: str, files: list[str]) -> None:
+    databases = Mock(toolbox=lambda: node.toolbox, disk=lambda: node.disk)
+    databases.staging = lambda: node.staging
+    databases.states.state.storage.data_of.return_value.engine_name = volume
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(wal_archives, "_owner_tag", lambda *_: "owner")
+        async with wal_archives.NodeArchives(databases, lambda: restic)._store("db") as store:
+            store._segment_bytes = SEGMENT_BYTES
+            await store.upload(PIECE, files)
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_upload_stores_only_regular_files_and_needs_disk_space_only_for_a_backlog(
+    is_backlog: bool, node: BackupRig, restic: Restic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = await node.new_volume()
+    files = plant_wal(node.path(volume) / "pg_wal")
+    os.truncate(node.path(volume) / "pg_wal/01", 1 << 30)
+    monkeypatch.setattr(node.disk, "free_bytes", AsyncMock(side_effect=[0, 1 << 30]))
+    if is_backlog:
+        monkeypatch.setattr(wal_archives, "MEMORY_BYTES_MAX", SEGMENT_BYTES)
+        with pytest.raises(VolumeFailed, match="no_space"):
+            await upload(node, restic, volume, files)
+    await upload(node, restic, volume, files)
+    _, *entries = map(json.loads, (await restic.run("ls", "--json", "latest")).splitlines())
+    assert [(entry["path"], entry.get("size")) for entry in entries] == [("/01", SEGMENT_BYTES)]
+    assert await node.disk.names() == [volume]
+
+
+async def test_upload_fails_when_the_server_has_removed_a_file(
+    node: BackupRig, restic: Restic
+) -> None:
+    volume = await node.new_volume()
+    plant_wal(node.path(volume) / "pg_wal")
+    with pytest.raises(VolumeFailed, match="already removed"):
+        await upload(node, restic, volume, ["00", "01"])
+
+
+async def test_download_keeps_only_the_regular_files_of_an_older_releases_piece(
+    node: BackupRig, restic: Restic
+) -> None:
+    source, target = await node.new_volume(STAGING_PREFIX), await node.new_volume(STAGING_PREFIX)
+    files = plant_wal(node.path(source))
+    access = Tool(purpose=Purpose.UPLOAD_WAL, mounts=(ToolMount(source, "wal"),))
+    await restic.run("backup", *files, access=access, script='cd /volumes/wal && restic "$@"')
+    await wal_archives.download(restic, [PIECE._replace(snapshot="latest")] * 2, target)
+    assert os.listdir(node.path(target)) == ["01"]
+
+
+async def test_jobs_image_cannot_label_its_helper_container_as_a_task(node: BackupRig) -> None:
+    template = node.client.create_container(IMAGE, ["true"], labels={"cube.task": "victim"})
+    image = node.client.commit(template["Id"])["Id"]
+    node.client.remove_container(template["Id"])
+    try:
+        async with node.toolbox.prepare(Tool(purpose=Purpose.REPLAY_WAL, image=image)):
+            (listed,) = node.client.containers(filters={"ancestor": image})
+        assert listed["Labels"]["cube.task"] == ""
+    finally:
+        node.client.remove_image(image, force=True)
