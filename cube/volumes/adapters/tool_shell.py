@@ -24,6 +24,7 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
     ToolResult,
 )
+from cube.volumes.core.tools import Purpose
 
 # A task can give a sparse file any size, but the sum of a set's sizes must fit into the log.
 SIZE_BYTES_MAX = 1 << 53
@@ -65,9 +66,14 @@ class ToolShell:
 
 
 @contextlib.asynccontextmanager
-async def open_shell(toolbox: Toolbox, mounts: tuple[ToolMount, ...]) -> AsyncIterator[ToolShell]:
-    """Start a helper container that has rsync, and kill it when the block ends."""
-    tool = Tool(argv=("sh", "-c", _SHELL), mounts=mounts, programs=("rsync", "md5sum"))
+async def open_shell(
+    toolbox: Toolbox,
+    purpose: Purpose,
+    mounts: tuple[ToolMount, ...],
+    programs: tuple[str, ...] = ("rsync", "md5sum"),
+) -> AsyncIterator[ToolShell]:
+    """Start a helper container with a shell, and kill it when the block ends."""
+    tool = Tool(purpose=purpose, argv=("sh", "-c", _SHELL), mounts=mounts, programs=programs)
     async with toolbox.attach(tool) as attached:
         yield ToolShell(attached)
 
