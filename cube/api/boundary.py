@@ -203,6 +203,7 @@ def make_handler(route: Route) -> Answer:
                 route.app_role,
                 request.app.get(ENGINE_PASSWORD, ""),
                 allows_own_node=route.allows_own_node,
+                replaces_token=route.replaces_token,
             )
         except Problem as problem:
             _check_caught_up(api, request, problem)

@@ -171,6 +171,7 @@ class Route(msgspec.Struct, frozen=True):
     any_query: bool = False
     # also admit whoever holds this node's key, and with it the cluster's keys, without a token
     allows_own_node: bool = False
+    replaces_token: bool = False  # the request may revoke the token that it was sent with
     # with `format=prometheus`, the route returns only scrape targets
     is_discovery: bool = False
     body: Any = None

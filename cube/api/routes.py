@@ -224,7 +224,10 @@ _NODES = (
     _route("GET", "/v1/nodes/{node}", _VIEWER, _READ, nodes.show_node),
     _route("GET", "/v1/nodes/{node}/stats", _VIEWER, _READ, stats.show_node_stats),
     _route("GET", "/v1/nodes/{node}/debug", _OPERATOR, _READ, node_debug.show_debug),
-    _route("DELETE", "/v1/nodes/{node}", _OPERATOR, _WRITE, nodes.remove_node, "compromised"),
+    _route(
+        "DELETE", "/v1/nodes/{node}", _OPERATOR, _WRITE, nodes.remove_node, "compromised",
+        "keep_tokens", replaces_token=True,
+    ),
     _route(
         "POST", "/v1/nodes/{node}/plan", _VIEWER, _READ, plans.plan_node, body=plans.NodePlanBody,
     ),
@@ -340,7 +343,7 @@ _TRUST = (
     _route("GET", "/v1/cluster/ca", _VIEWER, _READ, keys.show_ca),
     _route(
         "POST", "/v1/cluster/rotate-ca", _OPERATOR, _WRITE, keys.rotate_ca,
-        body=keys.RotateBody, statuses=(202, 200),
+        body=keys.RotateBody, statuses=(202, 200), replaces_token=True,
     ),
 )  # fmt: skip
 

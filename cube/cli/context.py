@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cube.cli.exits import USAGE, CommandError
+from cube.cli.exits import CONFLICT, USAGE, CommandError
 from cube.cli.options import FORMATS, Options
+from cube.model.parsing.addresses import with_host
 from cube.model.units import whole_number
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from cube.client.client import Client
     from cube.client.contexts import Contexts
     from cube.client.credentials import Credentials
+    from cube.model.views.nodes import NodeView
 
 
 class Settings(Options):
@@ -34,6 +36,7 @@ class Settings(Options):
         self.cacert: str | None = None
         self.context: str | None = None
         self._client: Client | None = None
+        self._avoided: set[str] = set()  # the addresses that lead to a stolen node
 
     def take(self, **given: Any) -> None:
         for name, value in given.items():
@@ -142,8 +145,36 @@ class Settings(Options):
 
         remember(self._contexts, self.target, self._client)
 
+    def avoid_node(self, node: NodeView) -> None:
+        """Send no further request to a stolen node. Raise CommandError if no other is known."""
+        import msgspec
+
+        from cube.cli.target import leads_to
+
+        context = self.target.context
+        known = (*self.target.addresses, *(context.addresses if context else ()))
+        own = [node.http_address, with_host(node.http_address, node.public)]
+        self._avoided |= {address for address in known if leads_to(address, own)}
+        while kept := tuple(url for url in self.target.addresses if url not in self._avoided):
+            self.close()
+            self.target, self._client = msgspec.structs.replace(self.target, addresses=kept), None
+            if self.client.status().node.id != node.id:
+                return
+            if not self.target.origin:
+                break  # this is the stolen host, where a new token must not appear
+            # a host name, a tunnel or a floating address has led to the node
+            self._avoided |= {url for url in kept if leads_to(url, [str(self.client.address)])}
+        raise CommandError(
+            CONFLICT,
+            f"this command would be sent to {node.name}, which must not see the new keys and tokens",
+            hint="the same command with --addr set to another node",
+        )
+
     def forget_host(self, names: Collection[str]) -> None:
-        """Remove the context's ssh:// addresses that lead to one of these, unless no others remain."""
+        """Remove the context's addresses of a removed node, unless no others remain.
+
+        These are the ssh:// addresses that lead to one of the names, and any that were avoided.
+        """
         import msgspec
 
         from cube.cli.target import is_ssh
@@ -155,14 +186,21 @@ class Settings(Options):
 
         if (context := self.target.context) is None:
             return
-        kept = tuple(one for one in context.addresses if not (is_ssh(one) and leads_there(one)))
+        kept = tuple(
+            url
+            for url in context.addresses
+            if url not in self._avoided and not (is_ssh(url) and leads_there(url))
+        )
         if kept and kept != context.addresses:
             context = msgspec.structs.replace(context, addresses=kept)
             self._contexts.learn(context)
             self.target = msgspec.structs.replace(self.target, context=context)
 
-    def follow_ca(self) -> None:
-        """Add the new CA to the user's CA file while the cluster is rotating its CA."""
+    def follow_ca(self, certificates: str = "") -> None:
+        """Add the new CA to the user's CA file while the cluster is rotating its CA.
+
+        The cluster's `certificates` are fetched unless they are given.
+        """
         if self._client is None or not self._client.ca_ids:
             return
         path = self.cacert or os.environ.get("CUBE_CACERT")
@@ -180,7 +218,9 @@ class Settings(Options):
         client = self._client
         with contextlib.suppress(ClientError):
             try:
-                changed = sync_ca_file(Path(path), client.ca_ids, lambda: client.ca().certificates)
+                changed = sync_ca_file(
+                    Path(path), client.ca_ids, lambda: certificates or client.ca().certificates
+                )
             except OSError as error:
                 changed = f"cannot save the cluster's new CA to {path}: {error.strerror}"
             if changed:

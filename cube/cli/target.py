@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -82,6 +83,19 @@ def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
         _host_and_port(address) in known or not is_loopback(_host_and_port(address)[0])
         for address in addresses
     )
+
+
+def leads_to(address: str, others: Collection[str]) -> bool:
+    """Return True if the address is one of `others`, or logs in to one's host through ssh."""
+    if _host_and_port(address) in map(_host_and_port, others):
+        return True
+    if not is_ssh(address):
+        return False
+    from cube.client.ssh import dialled_address, parse_destination
+
+    destination = parse_destination(address)
+    hosts = {_host_and_port(other)[0] for other in others}
+    return not hosts.isdisjoint((destination.host, dialled_address(destination)))
 
 
 def _host_and_port(address: str) -> tuple[str, int]:

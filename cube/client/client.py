@@ -50,7 +50,7 @@ from cube.model.views.forecast import ForecastView, JobRisksView
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
-from cube.model.views.nodes import NodeChanged, NodeStatsView, NodeView
+from cube.model.views.nodes import NodeChanged, NodeRemoved, NodeStatsView, NodeView
 from cube.model.views.notifications import AttentionView
 from cube.model.views.services import ServiceView
 from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
@@ -154,12 +154,6 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def remove_token(self, id_: str) -> TokenRemoved:
         return self._write("DELETE", f"/v1/tokens/{_quote_segment(id_)}", TokenRemoved)
 
-    def revoke_tokens(self, keep: Sequence[str]) -> TokenChanged:
-        """Remove all join tokens, and all API tokens except the caller's and those in `keep`."""
-        return self._write_json(
-            "POST", "/v1/cluster/revoke-tokens", TokenChanged, {"keep": list(keep)}
-        )
-
     def sign_in_code(self) -> SignInCode:
         """Create a browser sign-in code for the agent at `address`, or the dashboard's site."""
         return self._write("POST", "/v1/sign-in/codes", SignInCode)
@@ -250,8 +244,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def ca(self) -> CaView:
         return self._get("/v1/cluster/ca", CaView)
 
-    def rotate_ca(self, reason: str = "", *, compromised: bool = False) -> CaView:
-        body = {"reason": reason, **({"compromised": True} if compromised else {})}
+    def rotate_ca(self, reason: str = "", *, revoke_tokens: bool = False) -> CaView:
+        body = {"reason": reason, **({"revoke_tokens": True} if revoke_tokens else {})}
         return self._write_json("POST", "/v1/cluster/rotate-ca", CaView, body)
 
     # Job operations
@@ -557,9 +551,12 @@ class Client(DnsClient, NotificationClient, VolumeClient):
     def node_stats(self, node: str) -> NodeStatsView:
         return self._get(_node(node, "/stats"), NodeStatsView)
 
-    def remove_node(self, node: str, *, compromised: bool = False) -> NodeChanged:
-        query = {"compromised": "1"} if compromised else None
-        return self._write("DELETE", _node(node), NodeChanged, query=query)
+    def remove_node(
+        self, node: str, *, compromised: bool = False, keep_tokens: bool = False
+    ) -> NodeRemoved:
+        # An older agent would only remove the node. It rejects `keep_tokens`, so always send that.
+        query = {"compromised": "1", "keep_tokens": str(int(keep_tokens))} if compromised else None
+        return self._write("DELETE", _node(node), NodeRemoved, query=query)
 
     def forecast(self, *, is_brief: bool = False) -> ForecastView:
         """Return the effects of losing any one host, or only the verdict."""

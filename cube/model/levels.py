@@ -120,6 +120,7 @@ SINCE: dict[str, int] = {
     "JoinTokenRecord.awaited": 5,
     "KeptAddress": 5,
     "LeaseAddress": 5,
+    "LockOut": 6,
     "Lookup": 5,
     "Middleware.allow": 5,
     "Middleware.basic_auth": 5,
@@ -225,6 +226,7 @@ LARGE_JOBS_LEVEL = 5  # from then on, jobs may have more variables, and their en
 _OLD_ENV_MAX, _OLD_ENV_BYTES_MAX = 512, 64 * 1024
 BUNDLES_LEVEL = SINCE["MountType.FILES"]
 CHECKOUT_LEVEL = SINCE["Checkout"]
+LOCK_OUT_LEVEL = SINCE["LockOut"]
 LISTENING_LEVEL = SINCE["Task.listening"]
 ACCESS_LEVEL = SINCE["Middleware.allow"]  # also for logins, h2c and sticky sessions
 PLATFORMS_LEVEL = SINCE["SubmitJob.platforms"]

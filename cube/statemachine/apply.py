@@ -150,6 +150,7 @@ _ClusterCommand = (
     | c.RaiseLevel
     | c.StartRebalance
     | c.Noop
+    | c.LockOut
     | c.StoreVersion
     | c.RemoveStored
     | c.AdvanceCertificate
@@ -249,6 +250,13 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return _dispatch_cluster_command(draft, body)
 
 
+def _lock_out(draft: Draft, body: c.LockOut) -> Outcome:
+    for step in body.steps():
+        if isinstance(outcome := _dispatch(draft, step), Rejected):
+            return outcome
+    return Done()
+
+
 def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
     match body:
         case c.StoreVersion():
@@ -273,6 +281,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return failovers.change(draft, body)
         case LeaseAddress():
             return floating.lease(draft, body)
+        case c.LockOut():
+            return _lock_out(draft, body)
         case c.InitCluster():
             return _init(draft, body)
         case c.ChangeSettings():

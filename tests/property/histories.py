@@ -290,7 +290,9 @@ def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
     )
     key = st.builds(lambda id_: c.InstallGossipKey(GossipKey(id_, sealed(id_))), ids)
     end = st.builds(c.EndRotationPhase, ids, st.sampled_from(RotationPhase))
-    return begin, reseal, key, end
+    fixed = {"keep": st.just(()), "caller": st.just(""), "successor": st.none()}
+    removal = st.builds(c.RemoveNode, NODES, st.just(True))
+    return begin, reseal, key, end, st.builds(c.LockOut, removal=removal, rotation=begin, **fixed)
 
 
 TRUST = c.InitTrust(

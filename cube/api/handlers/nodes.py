@@ -18,8 +18,10 @@ from cube.api.bodies import (
 )
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem, invalid
+from cube.api.handlers.cluster import theft
+from cube.api.handlers.cluster.keys import ca_view_after_theft
 from cube.api.handlers.services import TargetGroup
-from cube.api.lookup import find_node
+from cube.api.lookup import find_node, shown
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
@@ -30,7 +32,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.units import parse_duration_ms
 from cube.model.views.answers import Page
-from cube.model.views.nodes import NodeChanged, NodeView
+from cube.model.views.nodes import NodeChanged, NodeRemoved, NodeView
 
 # maximum number of labels per node; keeps labels manageable and limits the size of the state
 LABELS_MAX = 64
@@ -95,10 +97,28 @@ async def show_node(call: Call) -> Reply[NodeView]:
     return call.json(render.node_view(call.state, node, status, member, call.api.now_ms()))
 
 
-async def remove_node(call: Call) -> Reply[NodeChanged]:
+async def remove_node(call: Call) -> Reply[NodeRemoved]:
     """Remove a node from the cluster. The node must be down unless `compromised` is set."""
     data = await read_empty_body(call)
-    compromised = query.flag(call.query, "compromised")
+    keep_tokens = query.flag(call.query, "keep_tokens")
+    if query.flag(call.query, "compromised"):
+        return call.json(await _remove_stolen(call, keep_tokens=keep_tokens))
+    if keep_tokens:
+        raise Problem("bad_parameter", "keep_tokens requires compromised")
+    node_id, name, node = await _find_for_removal(call)
+    if node is not None:
+        _check_removable(call, node)
+        # Demote the voter first, so that a former member never counts towards the quorum. `apply`
+        # rejects nodes that cannot be removed.
+        voters = {voter.address for voter in call.api.cluster.log_status().voters}
+        if node.may_be_removed and node.facts.member in voters:
+            await call.api.cluster.remove_vote(node.id)
+    proposed = await call.propose(commands.RemoveNode(node_id), data)
+    return call.json(NodeRemoved(node_id, name, True, proposed.index))
+
+
+async def _find_for_removal(call: Call) -> tuple[NodeId, str, Node | None]:
+    """Return the id, name and record of the node to remove. May raise Problem."""
     node_ref = call.path("node")
     try:
         node = await call.find(find_node, node_ref)
@@ -107,23 +127,27 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
             raise
         # An earlier attempt of this request may already have removed the node. The outcome of that
         # attempt is stored under the idempotency key.
-        return await _change(call, node_ref, node_ref, commands.RemoveNode(NodeId(node_ref)), data)
-    if compromised:
+        return NodeId(node_ref), node_ref, None
+    return node.id, node.name, node
+
+
+async def _remove_stolen(call: Call, *, keep_tokens: bool) -> NodeRemoved:
+    theft.check_request(call)
+    node_id, name, node = await _find_for_removal(call)
+    if node is not None:
         await _prepare_expulsion(call, node)
-    else:
-        _check_removable(call, node)
-    # Demote the voter first, so that a former member never counts towards the quorum. `apply`
-    # rejects nodes that cannot be removed.
-    voters = {voter.address for voter in call.api.cluster.log_status().voters}
-    if node.may_be_removed and node.facts.member in voters:
-        await call.api.cluster.remove_vote(node.id)
-    return await _change(call, node.id, node.name, commands.RemoveNode(node.id, compromised), data)
+    with contextlib.suppress(Unavailable):  # this only keeps recent changes from being overlooked
+        await call.catch_up()
+    reason = f"node {shown(name)} was compromised"
+    result = await theft.lock_out(call, reason, node_id, keep_tokens=keep_tokens)
+    ca = ca_view_after_theft(call) if call.api.access.tokens else None
+    return NodeRemoved(node_id, name, True, call.state.index, result, ca)
 
 
 async def _prepare_expulsion(call: Call, node: Node) -> None:
     """Check that the cluster can continue without a compromised node, and move leadership off that node.
 
-    A running node remains a voter until it has been removed, so the other voters must form a
+    The node remains a voter until it has been removed, so the other voters must form a
     majority on their own.
     """
     cluster = call.api.cluster
@@ -135,7 +159,7 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
         )
     status = cluster.log_status()
     voters = {voter.address for voter in status.voters}
-    if node.may_be_removed or node.facts.member not in voters:
+    if node.facts.member not in voters:
         return
     others = [other for other in call.state.nodes.values() if other.id != node.id]
     ready = {other.facts.member for other in others if other.status is NodeStatus.READY}

@@ -138,7 +138,13 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "fresh": ("1: ask the images' registries again, instead of using earlier answers.", _FLAG),
     "brief": ("1: only the verdict, which may be cached in a large cluster.", _FLAG),
     "dry_run": ("1: choose the task and the port, but do not connect.", _FLAG),
-    "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
+    "compromised": (
+        "1: remove the node even if it is up, replace the CA, and revoke all tokens. The response "
+        "has your new token and the new CA. Send a random `Idempotency-Key`, so that you can "
+        "repeat the request if the response is lost.",
+        _FLAG,
+    ),
+    "keep_tokens": ("1: with `compromised`, revoke only the tokens stored on nodes.", _FLAG),
     "retired": (
         "1: list only the volumes of removed jobs, and volumes that no version mounts.",
         _FLAG,

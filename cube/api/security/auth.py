@@ -8,6 +8,7 @@ protocols. Credentials that a browser adds automatically are never trusted.
 from __future__ import annotations
 
 import enum
+import hashlib
 import hmac
 import ssl
 from base64 import b64decode
@@ -24,11 +25,14 @@ from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
 from cube.model.phrases import TOKEN_REQUIRED
 from cube.model.security.trust import (
+    KEY_BYTES,
+    TOKEN_ID_CHARS,
     ApiToken,
     CertificateIdentity,
     TokenRecord,
     TokenRole,
     TrustState,
+    format_api_token,
     parse_api_token,
     secret_matches,
 )
@@ -39,6 +43,7 @@ FORWARDED = "X-Cube-Forwarded"
 # When a node forwards a request under its own identity, this header holds the id of the original
 # caller's token. It is used for load accounting, never for authentication.
 ASKED_BY = "X-Cube-Asked-By"
+IDEMPOTENCY_KEY = "Idempotency-Key"
 HEADER_CHARS_MAX = 256  # maximum length of the Authorization header; a token is 78 characters long
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
 _UNKNOWN_TOKEN = "unknown API token: it was removed, or belongs to another cluster"
@@ -198,6 +203,30 @@ def token_of(authorization: str) -> ApiToken:
         raise _unauthenticated(str(error)) from None
 
 
+def successor_of(request: web.BaseRequest) -> ApiToken | None:
+    """Return the token that this request would replace its own with, if the request is repeatable.
+
+    The successor depends on nothing in the cluster, so any node can give it to a retry, even after
+    a rotation. Raise Problem if the request's token is malformed.
+    """
+    authorization, key = authorization_of(request), request.headers.get(IDEMPOTENCY_KEY)
+    if authorization is None or key is None:
+        return None
+    seed = f"{request.path}\0{key}".encode(errors="replace")
+    secret = token_of(authorization).secret
+    derived = hashlib.blake2b(seed, key=secret, person=b"cube-successor").digest()
+    return ApiToken(derived[KEY_BYTES:].hex()[:TOKEN_ID_CHARS], derived[:KEY_BYTES])
+
+
+def _after_replacement(request: web.BaseRequest, trust: TrustState) -> str | None:
+    """Return the request's credentials, or their successor if the request has replaced them."""
+    authorization, successor = authorization_of(request), successor_of(request)
+    if authorization is None or successor is None or successor.id not in trust.tokens:
+        return authorization
+    is_replaced = token_of(authorization).id not in trust.tokens
+    return f"Bearer {format_api_token(successor)}" if is_replaced else authorization
+
+
 def _record(token_id: str, trust: TrustState, now_ms: int) -> TokenRecord:
     """Return a token's record. Raise Problem if the token is unknown or has expired."""
     record = trust.tokens.get(token_id)
@@ -316,12 +345,13 @@ def identity_of(
     engine_password: str = "",
     *,
     allows_own_node: bool = False,
+    replaces_token: bool = False,
 ) -> Identity:
     """Authenticate and authorise a request to the node `here`, and return its identity.
 
     Raise Problem if the caller may not use a route that requires `role`. `engine_password` is
     empty except on the registry's loopback port. `allows_own_node` also admits a client that holds
-    this node's own key.
+    this node's own key. `replaces_token` admits the retry of a request that revoked its own token.
     """
     if not access.tokens:
         return TRUSTED
@@ -333,6 +363,8 @@ def identity_of(
         identity = identify_by_ticket(access, ticket, node, request, here, trust, now_ms)
     elif engine_password and _has_password(request, engine_password):
         identity = ENGINE
+    elif replaces_token:
+        identity = identify(_after_replacement(request, trust), node, trust, now_ms)
     else:
         identity = identify(authorization_of(request), node, trust, now_ms)
     # An agent presents its certificate for other callers too, but marks those requests as forwarded.

@@ -1,82 +1,157 @@
-"""Advice for the operator on what to change and review after a node's keys were stolen."""
+"""Show the agent's response to a theft: the user's new token, and what to change and review."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
-from cube.cli.exits import clean
-from cube.client.client import Client
-from cube.model.network.certificates import ACCOUNT, ORDER
-from cube.model.storage.repository import BACKUP_SECRETS
-from cube.model.storage.stored_values import CERT, NOTIFY
-from cube.model.units import listed
-from cube.model.views.stored import StoredView
+import msgspec
 
-NAMED_MAX = 20  # maximum number of secrets named in one line
+from cube.cli.context import Settings
+from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.output import age, note, out
+from cube.client.errors import ApiProblem, NoAgent
+from cube.model.paths import NODE_RECORD_FILE
+from cube.model.views.theft import ExposedView, TheftView
+
 CERTIFICATES_REPLACED = (
     "site certificates that Cube obtained will be replaced, and the old ones revoked"
 )
+_NO_RESPONSE = (
+    "the cluster may have revoked your token; if so, get a new one as root on a node: delete any "
+    "operator-token file there, and run cube token create --role operator"
+)
 
 
-def exposed(client: Client, node_id: str) -> list[str]:
-    """Return lines that list the secrets exposed by a compromised node.
+@contextlib.contextmanager
+def explaining_failure() -> Iterator[None]:
+    """Say what to do if a request that reports a theft gets no response, or its agent is too old."""
+    try:
+        yield
+    except (NoAgent, KeyboardInterrupt):
+        note(_NO_RESPONSE)
+        raise
+    except ApiProblem as problem:
+        if problem.code == "outcome_unknown":
+            note(_NO_RESPONSE)
+        pointers = [error.pointer for error in problem.errors]
+        if problem.code != "unknown_parameter" and pointers != ["/revoke_tokens"]:
+            raise
+        raise CommandError(
+            FAILED,
+            "nothing was changed",
+            "the node that got this request runs an older version of Cube",
+            "the same command on that node, or with --addr set to an upgraded node",
+        ) from None
 
-    Site certificates are not included.
+
+def hand_over_token(settings: Settings, theft: TheftView, stolen_node_id: str = "") -> TheftView:
+    """Save or print the user's new token, and return the view without it if it was saved."""
+    if theft.token is None:
+        return theft
+    source, token = settings.token_source(), theft.token.token
+    if source is not None and _save(Path(source).resolve(), token, stolen_node_id):
+        note(f"saved your new API token in {source}")
+        return msgspec.structs.replace(theft, token=None)
+    note("your new API token (it will not be shown again):")
+    if settings.output != "json":
+        out(token)
+    return theft
+
+
+def _save(path: Path, token: str, stolen_node_id: str) -> bool:
+    """Replace a token file atomically.
+
+    Return False if the file cannot be written or is on the compromised node.
     """
-    jobs = {task.job for task in client.tasks(node=node_id)}
-    secrets = [
-        secret
-        for secret in client.stored("secret")
-        if not secret.name.startswith(CERT) and secret.name not in (ACCOUNT, ORDER)
-    ]
-    used = [secret.name for secret in secrets if jobs.intersection(secret.used_by)]
-    backup = [secret.name for secret in secrets if secret.name in BACKUP_SECRETS]
-    others = [secret.name for secret in secrets if secret.name not in (*used, *backup)]
-    lines = []
-    if used:
-        lines.append(f"secrets of jobs that ran on the node: {_names(used)}")
-    if others:
-        lines.append(f"all other secrets, because every node can decrypt them: {_names(others)}")
-    if backup:
-        lines.append(f"secrets that let an attacker read and delete all backups: {_names(backup)}")
-    return [
-        *lines,
-        "anything else on its disk: volumes, SSH and TLS keys, Docker's registry credentials",
-    ]
+    from cube.host.file_disk import sync_path
+
+    with contextlib.suppress(OSError):
+        if (
+            stolen_node_id
+            and stolen_node_id.encode() in path.with_name(NODE_RECORD_FILE).read_bytes()
+        ):
+            return False
+    try:
+        if not path.is_file():
+            return False
+        fd, new = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+        try:
+            with open(fd, "w") as file:
+                # keep the file's owner when running under sudo
+                os.fchown(fd, path.stat().st_uid, -1)
+                file.write(f"{token}\n")
+                file.flush()
+                os.fsync(fd)
+            os.replace(new, path)
+        finally:
+            Path(new).unlink(missing_ok=True)
+        sync_path(path.parent)
+    except OSError:
+        return False
+    return True
 
 
-def next_steps(secrets: Sequence[StoredView]) -> list[str]:
-    """Return advice on replacing site certificates and on finding an attacker's changes."""
-    certificates = [secret for secret in secrets if secret.name.startswith(CERT)]
-    ordered = [secret.name for secret in certificates if secret.versions[-1].actor == "cube"]
-    uploaded = [secret.name for secret in certificates if secret.name not in ordered]
-    lines = []
-    if ordered:
-        lines += [
-            f"after the rotation, Cube replaces and revokes these certificates: {_names(ordered)}",
-            "  the old ones are served until then; cube service ls shows which remain",
-        ]
-    if uploaded:
-        lines.append("Cube cannot replace the certificates that you uploaded:")
-        lines += [f"  {clean(name)}" for name in uploaded]
-        lines.append(
+def advice(theft: TheftView) -> Iterator[str]:
+    """Yield the lines that say what to change and to review."""
+    yield "change these credentials, because the thief could read them:"
+    yield from (f"  {line}" for line in _credentials(theft.exposed))
+    yield from next_steps(theft.exposed)
+    yield "nodes that joined in the last 30 days:" + ("" if theft.recent_nodes else " none")
+    for node in theft.recent_nodes:
+        yield clean(f"  {node.name} at {node.http_address}, {age(node.joined_at)} ago")
+    yield "every node gets the new keys; if you do not recognize one: cube node rm --compromised"
+
+
+def _credentials(exposed: ExposedView) -> Iterator[str]:
+    yield from _line("secrets of jobs that ran on the node", exposed.used_secrets)
+    yield from _line(
+        "all other secrets, because every node can decrypt them", exposed.other_secrets
+    )
+    yield from _line(
+        "secrets that let an attacker read and delete all backups", exposed.backup_secrets
+    )
+    for job in exposed.jobs:
+        yield f"passwords in job {clean(job.name)}, including its older versions:"
+        yield from _line("  variables", job.variables)
+        yield from _line("  variables that look harmless", job.other_variables)
+        yield from _line("  any in", job.fields)
+    yield from _line("passwords in configs", exposed.configs)
+    yield from _line("passwords in images and copied project files", exposed.images)
+    yield from _line("passwords in cluster settings", exposed.settings)
+    yield "passwords of removed jobs, which the log and its backups may still hold"
+    yield "anything else on a stolen disk: volumes, SSH and TLS keys, Docker's registry credentials"
+
+
+def next_steps(exposed: ExposedView) -> Iterator[str]:
+    """Yield advice on replacing site certificates and on finding an attacker's changes."""
+    if ordered := exposed.ordered_certificates:
+        yield from _line(
+            "after the rotation, Cube replaces and revokes these certificates", ordered
+        )
+        yield "  the old ones are served until then; cube service ls shows which remain"
+    if exposed.uploaded_certificates:
+        yield "Cube cannot replace the certificates that you uploaded:"
+        yield from (f"  {clean(name)}" for name in exposed.uploaded_certificates)
+        yield (
             "  reissue each with a new key, run cube secret set cert/HOST, and revoke the "
             "old certificate"
         )
-    if any(secret.name in BACKUP_SECRETS for secret in secrets):
-        lines += [
+    if exposed.backup_secrets:
+        yield from (
             "revoke the backup repository's credentials at its provider, and set a new "
             "backup/credentials",
             "  a new password does not change restic's key: use a new repository for later backups",
             "  the cluster's state and keys are not backed up until you run both of these:",
             "  cube secret set backup/password; cube cluster settings volume_repository=NEW_ADDRESS",
-        ]
-    if urls := [secret.name for secret in secrets if secret.name.startswith(NOTIFY)]:
-        lines.append(
-            f"revoke these URLs, and replace them with cube notify rm and add: {_names(urls)}"
         )
-    return [
-        *lines,
+    yield from _line(
+        "revoke these URLs, and replace them with cube notify rm and add", exposed.notification_urls
+    )
+    yield from (
         "each node keeps its node.key, and a copy of that file still gives full access:",
         "  if a node's files were copied, run cube node rm --compromised NODE, then rejoin it",
         "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists them",
@@ -84,8 +159,8 @@ def next_steps(secrets: Sequence[StoredView]) -> list[str]:
         "  cube events --topic audit -n 1000",
         "  cube job ls, cube job versions JOB, cube cluster settings   (a node can bypass "
         "the audit log)",
-    ]
+    )
 
 
-def _names(names: list[str]) -> str:
-    return listed([clean(name) for name in names], NAMED_MAX)
+def _line(title: str, names: Sequence[str]) -> list[str]:
+    return [f"{title}: {', '.join(map(clean, names))}"] if names else []

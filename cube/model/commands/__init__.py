@@ -78,6 +78,7 @@ from cube.model.commands.trust import (
     InitTrust,
     InstallGossipKey,
     KeepTokenKey,
+    LockOut,
     NoteTokenUse,
     RemoveGossipKey,
     RemoveJoinToken,
@@ -136,6 +137,7 @@ __all__ = [
     "InitTrust",
     "InstallGossipKey",
     "KeepTokenKey",
+    "LockOut",
     "Noop",
     "NoteExec",
     "NoteTokenUse",
@@ -252,6 +254,7 @@ Body = (
     | NoteTokenUse
     | RemoveToken
     | RevokeTokens
+    | LockOut
     | InstallGossipKey
     | UseGossipKey
     | RemoveGossipKey

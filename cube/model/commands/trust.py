@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.commands.cluster import RemoveNode
 from cube.model.ids import NodeId
 from cube.model.security.rotation import ResealedValue, RotationPhase
-from cube.model.security.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
 
 
 class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
@@ -140,6 +141,29 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
     reason: str = ""
     replaces: str = ""
     compromised: bool = False  # True if the old key was stolen; see CaRotation
+
+
+class LockOut(msgspec.Struct, frozen=True, kw_only=True, tag="lock_out"):
+    """A command that ends a thief's access in one entry. The leader then completes the rotation.
+
+    `keep` lists the API tokens that stay valid. `caller` is the token that sent the command, and
+    `successor` replaces it unless it is kept.
+    """
+
+    removal: RemoveNode | None
+    rotation: BeginCaRotation
+    keep: tuple[str, ...]
+    caller: str
+    successor: CreateToken | None
+
+    def steps(self) -> list[RemoveNode | BeginCaRotation | RevokeTokens | CreateToken]:
+        """Return the commands that this one consists of. Only the last revokes the caller's token."""
+        first = [self.rotation] if self.removal is None else [self.removal, self.rotation]
+        # The thief may have filled the table of tokens, so make room before creating one.
+        others = RevokeTokens((*self.keep, self.caller))
+        if self.successor is None:
+            return [*first, others]
+        return [*first, others, self.successor, RevokeTokens((*self.keep, self.successor.id))]
 
 
 class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):

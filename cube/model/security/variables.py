@@ -41,7 +41,7 @@ def embedded_values(spec: JobSpec, values: Iterable[str]) -> tuple[str, ...]:
     """
     wanted, found = set(values), set[str]()
     for group in spec.groups.values() if wanted else ():
-        text, whole = "\0".join(_texts(group)), {value for _, value in _variables(group)}
+        text, whole = "\0".join(_texts(group)), {value for _, value in variables_of(group)}
         found.update(value for value in wanted - whole if value in text)
     return tuple(sorted(found))
 
@@ -63,7 +63,7 @@ def confidential_values(spec: JobSpec) -> dict[str, frozenset[str]]:
 
 def _of_group(spec: JobSpec, name: str, group: GroupSpec) -> frozenset[str]:
     values = {*spec.confidential, *_PASSWORD_IN_URL.findall(" ".join(_texts(group)))}
-    values.update(value for key, value in _variables(group) if may_be_password(key, value))
+    values.update(value for key, value in variables_of(group) if may_be_password(key, value))
     others = [one.command for one in group.checks] + [one.command for one in _hooks(group)]
     for argv in (group.entrypoint, group.command, *others):
         values.update(misplaced_arguments(argv))
@@ -77,7 +77,8 @@ def _hooks(group: GroupSpec) -> tuple[Hook, ...]:
     return *group.docker.post_start, *group.docker.pre_stop
 
 
-def _variables(group: GroupSpec) -> Iterator[tuple[str, str]]:
+def variables_of(group: GroupSpec) -> Iterator[tuple[str, str]]:
+    """Yield the names and values of the plain variables of the group and its hooks."""
     yield from ((key, value) for key, value in group.env.items() if isinstance(value, str))
     yield from (item for hook in _hooks(group) for item in hook.env.items())
 
@@ -87,4 +88,4 @@ def _texts(group: GroupSpec) -> Iterator[str]:
     yield " ".join((*group.entrypoint, *group.command))
     yield from (" ".join(hook.command) for hook in _hooks(group))
     yield from (" ".join((*check.command, check.path)) for check in group.checks)
-    yield from (value for _, value in _variables(group))
+    yield from (value for _, value in variables_of(group))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.views.theft import TheftView
+
 
 class NodeIdentity(msgspec.Struct, frozen=True):
     id: str
@@ -243,4 +245,5 @@ class CaView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[str, ...] = ()
     begun: bool = False  # true if this request started the rotation
     repeats: bool = False
+    theft: TheftView | None = None  # set if this request revoked the tokens
     index: int = 0

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.views.cluster import GossipMemberView
+from cube.model.views.cluster import CaView, GossipMemberView
 from cube.model.views.tasks import TaskStatsView
+from cube.model.views.theft import TheftView
 
 
 class ResourcesView(msgspec.Struct, frozen=True):
@@ -79,6 +80,13 @@ class NodeChanged(msgspec.Struct, frozen=True):
     name: str
     changed: bool
     index: int
+
+
+class NodeRemoved(NodeChanged, frozen=True):
+    """A removed node. If it was compromised, `ca` has the certificates to trust from now on."""
+
+    theft: TheftView | None = None
+    ca: CaView | None = None
 
 
 class NodeStatsView(msgspec.Struct, frozen=True, kw_only=True):

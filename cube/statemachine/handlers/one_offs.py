@@ -172,8 +172,10 @@ def stop_for_tokens(draft: Draft, is_removed: Callable[[str], bool]) -> bool:
     """Stop the one-offs that the removed tokens started, and return True if any was running."""
     if draft.level < TOKENS_LEVEL:
         return False
-    tasks = [task for token_id, task in one_offs_by_token(draft.base) if is_removed(token_id)]
-    tasks.sort(key=lambda task: task.id)  # all nodes must emit the events in the same order
+    ids = [task.id for token_id, task in one_offs_by_token(draft.base) if is_removed(token_id)]
+    # An earlier step of the same entry may have changed or dropped a task. Sort, because all nodes
+    # must emit the events in the same order.
+    tasks = filter(None, map(draft.task, sorted(ids)))
     return any([set_desired(draft, task, Desired.STOP, StopReason.TASK_STOPPED) for task in tasks])
 
 

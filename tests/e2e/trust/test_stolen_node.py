@@ -5,6 +5,8 @@ The rotation must not cause downtime.
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import json
 import re
 import socket
@@ -366,6 +368,44 @@ def test_all_keys_are_replaced_when_compromised_node_is_removed(
     copy.write_text(replayed(read_contents(gone.directory / "raft")).trust.ca_certificate_pem)
     refused = secure.cube(*user, "node", "ls", data_dir=nothing, code=7).stderr
     assert "copy ca.crt from a node's data directory" in refused
+
+
+def test_one_request_locks_out_a_stolen_leader_although_its_client_and_its_node_go_away(
+    secure: TestCluster, tmp_path: Path
+) -> None:
+    secure.form(3)
+    stolen, contacted, third = secure.nodes
+    secure.voters(3)
+    assert secure.leader() is stolen
+    old_ca = (stolen.directory / "ca.crt").read_text()
+    old_token = (stolen.directory / "operator-token").read_text().strip()
+    path = f"/v1/nodes/{stolen.name}?compromised=1"
+    headers = {"Authorization": f"Bearer {old_token}", "Idempotency-Key": "only-the-client-knows"}
+
+    def send(node: Node) -> http.client.HTTPSConnection:
+        context = ssl.create_default_context(cafile=node.directory / "ca.crt")
+        connection = http.client.HTTPSConnection(node.address, timeout=30, context=context)
+        connection.request("DELETE", path, headers=headers)
+        return connection
+
+    send(contacted).close()
+    wait_for("the rotation begins", lambda: (third.directory / "ca.crt").read_text() != old_ca)
+    stolen.kill()
+    thief = Thief(stolen, tmp_path / "thief")
+    contacted.kill()
+    secure.start(contacted)
+    wait_for(
+        "the old CA is gone",
+        lambda: all(old_ca not in (n.directory / "ca.crt").read_text() for n in (contacted, third)),
+        120,
+    )
+    assert thief.gets(third, "another") == 0
+
+    with contextlib.closing(send(third)) as retry:
+        token = json.load(retry.getresponse())["theft"]["token"]["token"]
+    user = ("--cacert", str(third.directory / "ca.crt"), "--token")
+    secure.cube(*user, old_token, "node", "ls", at=third, code=6)
+    assert stolen.name not in secure.cube(*user, token, "node", "ls", at=third).stdout.split()
 
 
 def test_cluster_restored_from_mid_rotation_snapshot_finishes_ca_rotation(

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import cast
 
 import pytest
 
-from cube.cli.commands.theft_advice import exposed
 from cube.cli.exits import USAGE
-from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, VolumeFailed
 from cube.model.job import SecretRef
 from cube.model.outcome import Rejected
 from cube.model.security.trust import TokenRole
+from cube.model.stolen_credentials import exposed
 from cube.model.storage.operations import FailureCode, VolumeSettings
 from cube.model.storage.repository import BACKUP_SECRETS, PASSWORD_SECRET
 from cube.model.storage.stored_values import StoredKind
@@ -161,6 +159,4 @@ async def test_backup_secret_is_closed_to_deployers_and_jobs(api: Served, name: 
 
 async def test_backup_password_is_reported_as_exposed_by_a_compromised_node(api: Served) -> None:
     await cube(api, SET_REPOSITORY)
-    with Client([f"http://{api.address}"]) as client:
-        lines = await asyncio.to_thread(exposed, client, api.cluster.node_id())
-    assert f"secrets that let an attacker read and delete all backups: {PASSWORD_SECRET}" in lines
+    assert exposed(api.world.state).backup_secrets == (PASSWORD_SECRET,)

@@ -85,7 +85,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
-    NoteTxtRecords
+    NoteTxtRecords LockOut
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     NoteTokenUse AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordDnsNames TakeOverRecords

@@ -7,6 +7,7 @@ import msgspec
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.handlers.cluster import theft
 from cube.api.render import rfc3339
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import DESCRIPTION_CHARS_MAX
@@ -18,11 +19,13 @@ class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
     # if True, the rotation also replaces the ACME account and the certificates issued through it
     compromised: bool = False
+    # implies `compromised`, and also replaces all tokens; the response has the caller's new one
+    revoke_tokens: bool = False
 
 
 async def show_ca(call: Call) -> Reply[CaView]:
     """Show the cluster's CA certificates and the progress of any rotation."""
-    return call.json(_view(call))
+    return call.json(ca_view(call))
 
 
 async def rotate_ca(call: Call) -> Reply[CaView]:
@@ -39,14 +42,24 @@ async def rotate_ca(call: Call) -> Reply[CaView]:
         raise Problem("refused", "this cluster runs with --insecure and has no keys")
     await call.catch_up()
     is_new = call.state.trust.rotation is None
+    if body.revoke_tokens:
+        theft.check_request(call)
+        result = await theft.lock_out(call, body.reason)
+        view = msgspec.structs.replace(ca_view_after_theft(call), theft=result)
+        return call.json(view, 202 if view.begun else 200)
     if is_new or body.compromised:
         begin = call.api.tokens.new_ca(body.reason)
         await call.propose(msgspec.structs.replace(begin, compromised=body.compromised), data)
         is_new = is_new and not call.state.trust.is_rotation_due
-    return call.json(_view(call, begun=is_new), 202 if is_new else 200)
+    return call.json(ca_view(call, begun=is_new), 202 if is_new else 200)
 
 
-def _view(call: Call, *, begun: bool = False) -> CaView:
+def ca_view_after_theft(call: Call) -> CaView:
+    """Return the CA's status. The theft began the rotation, unless another one must follow it."""
+    return ca_view(call, begun=not call.state.trust.is_rotation_due)
+
+
+def ca_view(call: Call, *, begun: bool = False) -> CaView:
     state = call.state
     trust, rotation = state.trust, state.trust.rotation
     if not trust.ca_certificate_pem:

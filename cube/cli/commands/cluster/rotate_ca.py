@@ -1,17 +1,13 @@
-"""The `cube cluster rotate-ca` command. `cube node rm --compromised` runs the same rotation."""
+"""The `cube cluster rotate-ca` command. `cube node rm --compromised` follows the same rotation."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 
 import click
+import msgspec
 
-from cube.cli.commands.cluster.token_revocation import (
-    list_recent_nodes,
-    revoke_tokens,
-)
-from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, next_steps
+from cube.cli.commands import theft_advice
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
@@ -20,13 +16,13 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem, NoAgent
 from cube.model.units import plural
 from cube.model.views.cluster import CaView
+from cube.model.views.theft import TheftView
 
 POLL_S = 0.5
 # give up after this long without a response; elections and restarts take less time
 UNRESPONSIVE_TIMEOUT_S = 60.0
 REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes each stage of the rotation within this time
 ROTATE_COMMAND = "cube cluster rotate-ca"
-THEFT_COMMAND = f"{ROTATE_COMMAND} --revoke-tokens"
 REPLACED_AGAIN = "the attacker may have obtained those new keys, so they are being replaced as well"
 
 _DONE = {
@@ -56,41 +52,54 @@ def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: 
     """
     if revoke:
         action = f"replace the CA and remove all API tokens{settings.at_cluster}"
-        confirm(action, [CERTIFICATES_REPLACED], yes=yes)
-        rotate_after_theft(settings, reason, keep_tokens=False, detach=detach)
+        confirm(action, [theft_advice.CERTIFICATES_REPLACED], yes=yes)
+        with theft_advice.explaining_failure():
+            status = settings.client.rotate_ca(reason, revoke_tokens=True)
+        assert status.theft is not None
+        shown = theft_advice.hand_over_token(settings, status.theft)
+        print_json_result(settings, msgspec.structs.replace(status, theft=shown))
+        follow_theft(settings, status.theft, status, keep_tokens=False, detach=detach)
         return
     if not yes and not settings.client.ca().phase:
         names = ", ".join(node.name for node in settings.client.nodes())
         confirm(f"replace the CA{settings.at_cluster} and send the new keys to {names}", yes=yes)
-    rotate(settings, reason, detach=detach)
-
-
-def rotate(
-    settings: Settings,
-    reason: str,
-    *,
-    detach: bool,
-    keep: Sequence[str] | None = None,
-    compromised: bool = False,
-) -> None:
-    """Start a CA rotation and, unless `detach` is set, wait for it to finish.
-
-    If `keep` is given, all other tokens are removed as soon as the cluster stops accepting the old
-    CA, and again when the rotation ends. If `compromised` is True, the site certificates that Cube
-    obtained are replaced afterwards.
-    """
-    status = settings.client.rotate_ca(reason, compromised=compromised)
-    settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
-    # revoke tokens now, because until this point an attacker could pose as a node and create tokens
-    if keep is not None:
-        settings.client.revoke_tokens(keep)
-        list_recent_nodes(settings.client)
+    status = settings.client.rotate_ca(reason)
     print_json_result(settings, status)
+    settings.follow_ca(status.certificates)
+    _follow(settings, status, detach=detach)
+    if not detach:
+        note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
+
+
+def follow_theft(
+    settings: Settings, theft: TheftView, status: CaView | None, *, keep_tokens: bool, detach: bool
+) -> None:
+    """Show what to do after a theft, and follow the rotation with the user's new token."""
+    for line in theft_advice.advice(theft):
+        note(line)
+    if status is None:  # the cluster runs with --insecure
+        return
+    if keep_tokens:
+        note("removed the tokens that Cube wrote to operator-token files; others stay valid")
+        note(
+            "check cube token ls: the node may have created new tokens or derived the ones "
+            "issued by Cube 0.2.0"
+        )
+    else:
+        note("removed all other API tokens; create new ones with cube token create")
+    settings.follow_ca(status.certificates)
+    if theft.token is not None:
+        settings.use_token(theft.token.token)
+    _follow(settings, status, detach=detach)
+
+
+def _follow(settings: Settings, status: CaView, *, detach: bool) -> None:
+    """Describe a CA rotation and, unless `detach` is set, wait for the leader to finish it."""
     if status.begun:
         note("replacing the cluster's CA; all tasks keep running")
         note(f"sending the new keys to {', '.join(map(clean, status.nodes))}")
         note("existing join tokens are no longer valid")
-    else:
+    elif status.phase:
         by = f" by {clean(status.actor)}" if status.actor else ""
         why = f" ({clean(status.reason)})" if status.reason else ""
         note(f"the cluster's CA is already being replaced; started at {status.begun_at}{by}{why}")
@@ -102,38 +111,19 @@ def rotate(
             note(
                 "a node removed since then may have the new keys: run this command again afterwards"
             )
-    resume = ROTATE_COMMAND if keep is None else THEFT_COMMAND
     if detach:
         note(f"next: {ROTATE_COMMAND}    to follow the progress")
         return
     try:
-        RotationWatch(settings, status).until_done(resume)
+        RotationWatch(settings, status).until_done()
     except KeyboardInterrupt:
-        note(f"\nthe rotation continues. next: {resume}")
+        note(f"\nthe rotation continues. next: {ROTATE_COMMAND}")
         raise click.exceptions.Exit(INTERRUPTED) from None
     note("replaced the CA; the old CA and the old cluster key are no longer valid")
     note(
         "if you keep a copy of keys.json for backups, copy it again; older backups need the old copy"
     )
     note("users on other machines need the new ca.crt from any node's data directory")
-    if keep is not None:
-        settings.client.revoke_tokens(keep)
-    else:
-        note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
-
-
-def rotate_after_theft(
-    settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
-) -> None:
-    """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
-    keep = None
-    if settings.credentials.token:  # a cluster started with --insecure has no tokens
-        note(f"if this command is interrupted: {THEFT_COMMAND}")
-        keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
-    # Print the next steps before the rotation, which may take a long time or be interrupted.
-    for line in next_steps(settings.client.stored("secret")):
-        note(line)
-    rotate(settings, reason, detach=detach, keep=keep, compromised=True)
 
 
 class RotationWatch:
@@ -147,10 +137,10 @@ class RotationWatch:
         self._phase = shown.phase
         self._waiting = ""
 
-    def until_done(self, hint: str) -> None:
+    def until_done(self) -> None:
         """Report progress until the rotation, and any that must follow it, has finished.
 
-        Raise CommandError with `hint` on timeout.
+        Raise CommandError on timeout.
         """
         started = since = last_response = time.monotonic()
         while self._status.phase or self._status.repeats:
@@ -166,7 +156,7 @@ class RotationWatch:
                     TIMED_OUT,
                     "the cluster's CA is still being replaced",
                     self._waiting,
-                    hint,
+                    ROTATE_COMMAND,
                 )
             time.sleep(POLL_S)
             repeats = self._status.repeats

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import click
+import msgspec
 
 from cube.cli.backup_time import diverged_warnings, restore_hints
 from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.exits import FAILED, USAGE, CommandError, clean
+from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.model.parsing.addresses import with_host
@@ -209,13 +212,15 @@ def node_rm(
     With --compromised, remove the node even if it is running. Tasks that had volumes on the node
     wait until you run `cube volume recover`.
     """
-    from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
-    from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
+    from cube.cli.commands import theft_advice
+    from cube.cli.commands.cluster.rotate_ca import follow_theft
 
     if keep_tokens and not compromised:
         raise CommandError(
             USAGE, "--keep-tokens requires --compromised", hint=f"cube node rm {name}"
         )
+    if compromised:
+        settings.avoid_node(settings.client.node(name))
     client = settings.client
     view = client.node(name)
     losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
@@ -228,35 +233,29 @@ def node_rm(
     if compromised and not keep_tokens:
         consequences.append("all API tokens will be removed, and you will get a new one")
     if compromised:
-        consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
+        consequences += [theft_advice.CERTIFICATES_REPLACED, STILL_RUNNING]
     # The API refuses to remove a ready node, so do not ask then. It may remove a suspect one, which
     # is how a dead node is shown when too many have failed at once.
     if consequences and (compromised or view.status != "ready"):
         confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
-    advice = exposed(client, view.id) if compromised else []
     shared = {host for node in client.nodes() if node.id != view.id for host in node.hosts}
-    changed = client.remove_node(name, compromised=compromised)
-    print_json_result(settings, changed)
-    if not changed.changed:
-        raise CommandError(FAILED, f"{name} was not removed")
-    note(f"removed {changed.name}{settings.at_cluster}")
+    with theft_advice.explaining_failure() if compromised else contextlib.nullcontext():
+        removed = client.remove_node(name, compromised=compromised, keep_tokens=keep_tokens)
+    shown = removed.theft and theft_advice.hand_over_token(settings, removed.theft, view.id)
+    print_json_result(settings, msgspec.structs.replace(removed, theft=shown))
+    note(f"removed {removed.name}{settings.at_cluster}")
     settings.forget_host(view.hosts - shared)
     for line in [*(losses if yes else ()), *spare_copies]:
         note(line)
-    if not compromised:
-        if client.scheme == "https":
-            note(
-                "its disk still has the cluster's keys; if it was lost or stolen: "
-                "cube cluster rotate-ca --revoke-tokens"
-            )
-        return
-    if yes:
-        note(STILL_RUNNING)
-    note("change these credentials, because they were readable on that node:")
-    for line in advice:
-        note(f"  {line}")
-    reason = f"node {changed.name} was compromised"
-    rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=view.id, detach=detach)
+    if removed.theft is not None:
+        if yes:
+            note(STILL_RUNNING)
+        follow_theft(settings, removed.theft, removed.ca, keep_tokens=keep_tokens, detach=detach)
+    elif client.scheme == "https":
+        note(
+            "its disk still has the cluster's keys; if it was lost or stolen: "
+            "cube cluster rotate-ca --revoke-tokens"
+        )
 
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:

@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from cube.api.security.auth import Access
-from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
-from cube.cli.commands.cluster.token_revocation import revoke_tokens
-from cube.cli.context import Settings
-from cube.cli.exits import CommandError
-from cube.client.client import Client
-from cube.client.contexts import Context, Contexts
-from cube.client.credentials import Credentials
 from cube.model import commands as c
 from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.ids import ClusterId
-from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import ca_id
-from cube.model.security.trust import FIRST_OPERATOR, TokenRole, parse_api_token
+from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
@@ -120,57 +109,6 @@ async def test_api_token_cannot_be_derived_from_the_raft_log_and_the_cluster_key
     assert recomputed and created["id"] not in recomputed
 
 
-async def test_revoking_with_keep_tokens_option_removes_only_the_initial_operator_token(
-    api: Served,
-) -> None:
-    stored = create_token(TokenRole.OPERATOR, id_="0000000f")
-    api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
-    settings = Settings()
-    settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
-    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=True)
-    settings.close()
-    assert set(api.world.state.trust.tokens) == {IDS["operator"], IDS["viewer"]}
-
-
-@pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
-async def test_cli_saves_replacement_operator_token_except_on_a_compromised_node(
-    api: Served,
-    place: str,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    old, address = OPERATOR["Authorization"].split()[1], f"http://{api.address}"
-    ca = api.world.state.trust.ca_certificate_pem
-    for name in ("XDG_CONFIG_HOME", "CUBE_DATA_DIR"):
-        monkeypatch.setenv(name, str(tmp_path))
-    # The CLI sends a saved token only over TLS, and this test server does not use TLS.
-    monkeypatch.setattr(
-        Settings,
-        "another_client",
-        lambda self: Client([address], Credentials(token=self.token or old)),
-    )
-    settings, file = Settings(), tmp_path / OPERATOR_TOKEN_FILE
-    if place == "context":
-        contexts = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
-        contexts.save(Context(name="prod", addresses=(address,)), ca, old)
-        file = contexts.token_file("prod")
-        settings.take(context="prod")
-    else:
-        file.write_text(old)
-        (tmp_path / CA_FILE).write_text(ca)
-        (tmp_path / NODE_RECORD_FILE).write_text('{"node_id": "id-here"}')
-        settings.take(addr=address)
-    is_stolen = place.startswith("stolen")
-    node_id = "id-here" if is_stolen else "id-other"
-    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=False, stolen_node_id=node_id)
-    settings.close()
-    saved, printed = file.read_text().strip(), capsys.readouterr().out.strip()
-    assert (saved == old, bool(printed)) == (is_stolen, is_stolen)
-    assert set(api.world.state.trust.tokens) == {parse_api_token(printed or saved).id}
-    assert is_stolen or file.stat().st_mode & 0o777 == 0o600
-
-
 async def test_restarted_ca_rotation_still_treats_the_old_ca_as_compromised(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"compromised": True})
     first = api.world.state.trust.rotation
@@ -185,18 +123,6 @@ async def test_theft_reported_during_a_routine_rotation_is_recorded_at_once(api:
     shown, _ = await call(api, "POST", "/v1/cluster/rotate-ca", 200, {"compromised": True})
     assert is_repository_exposed(api.world.state)
     assert (shown["begun"], shown["repeats"]) == (False, True)
-
-
-async def test_hint_after_a_timeout_keeps_the_revoke_tokens_flag(
-    api: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    settings = Settings()
-    settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
-    monkeypatch.setattr(Settings, "timeout_s", property(lambda _: 0.1))
-    with pytest.raises(CommandError) as caught:
-        await asyncio.to_thread(rotate_after_theft, settings, "", keep_tokens=True, detach=False)
-    settings.close()
-    assert caught.value.hint == "cube cluster rotate-ca --revoke-tokens"
 
 
 @pytest.mark.parametrize(

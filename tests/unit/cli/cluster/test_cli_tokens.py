@@ -40,6 +40,7 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine, job_spec
 from tests.support.command_line import Done, cube
 from tests.unit.api.security.test_api_auth import SECRET, bearer
+from tests.unit.api.security.test_api_ca import init_ca
 
 OPERATOR, SHOP, TWIN = "0000000c", "0000000a", "0000000b"
 HOUR_MS = 3_600_000
@@ -149,6 +150,21 @@ async def test_revoking_tokens_stops_the_one_offs_of_those_that_are_not_kept(api
     tasks = [start_one_off(api.world, id_) for id_ in (SHOP, TWIN)]
     api.world.do(RevokeTokens((TWIN,)))
     assert desired(api.world, *tasks) == [Desired.STOP, Desired.RUN]
+
+
+@pytest.mark.promise("P6")
+async def test_one_off_on_a_stolen_node_is_dropped_with_the_node(api: Served) -> None:
+    init_ca(api)
+    task = start_one_off(api.world, SHOP)
+    command = c.LockOut(
+        removal=c.RemoveNode(task.node_id, compromised=True),
+        rotation=api.shared.tokens.new_ca(),
+        keep=(),
+        caller="",
+        successor=None,
+    )
+    api.world.do(command)
+    assert task.id not in api.world.state.tasks
 
 
 @pytest.mark.promise("P6")
