@@ -216,7 +216,9 @@ class Restic:
         except _ResticFailed:
             if snapshot:  # the snapshot lacks the files that restic could not read
                 with contextlib.suppress(VolumeFailed):
-                    await self.run("forget", snapshot)
+                    # A file's name in a warning can pose as a summary, and name any snapshot.
+                    named = [backup.snapshot for backup in await self._list(snapshot)]
+                    await self.forget([stored.id for stored in named if stored.at_ms == at_ms])
             raise
         if len(snapshot) == SNAPSHOT_ID_CHARS:
             return snapshot

@@ -95,7 +95,7 @@ def parse_repository_id(output: bytes) -> str:
 def parse_message(line: bytes) -> Message | None:
     try:
         return msgspec.json.decode(line, type=Message)
-    except ValueError:
+    except (ValueError, RecursionError):  # restic prints files' names verbatim
         return None
 
 
@@ -202,9 +202,9 @@ def plain_text(line: bytes) -> str:
     """Return a line of output as text. Since version 0.17, errors can be wrapped in JSON."""
     try:
         value = msgspec.json.decode(line, type=dict[str, object])
-    except ValueError:
+        return str(value.get("message") or value.get("error") or "")
+    except (ValueError, RecursionError):
         return line.decode(errors="replace")
-    return str(value.get("message") or value.get("error") or "")
 
 
 def _code_of(text: str) -> FailureCode:

@@ -144,3 +144,12 @@ def test_truncated_warning_about_a_changed_host_key_lacks_the_reason() -> None:
     text = "subprocess ssh: @@@@@@@@\nFatal: unable to start the sftp session, error: EOF"
     assert output.lacks_ssh_error(text)
     assert not output.lacks_ssh_error(f"subprocess ssh: Host key verification failed.\n{text}")
+
+
+@pytest.mark.promise("P2")
+@pytest.mark.parametrize("depth", [900, 990, 1_400, 100_000])
+@pytest.mark.parametrize("key", ["message", "error", "other"])
+def test_deeply_nested_line_is_no_message_and_has_a_text(key: str, depth: int) -> None:
+    line = f'{{"{key}":{"[" * depth}{"]" * depth}}}'.encode()
+    assert output.parse_message(line) is None
+    assert isinstance(output.plain_text(line), str)
