@@ -105,7 +105,8 @@ class NodeDatabases:
             self._shell(task),
             database,
             name=standby_name(standby.id),
-            host=f"{task.slot}.{task.group}",
+            # The final dot rules out search domains, in which another job could have this name.
+            host=f"{task.slot}.{task.group}.",
             password=self._password(standby.id),
         )
 
