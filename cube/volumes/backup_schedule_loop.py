@@ -17,10 +17,11 @@ from cube.model.storage.operations import (
     OperationKind,
     RecordRepositoryCheck,
     StartVolumeOperation,
+    VolumeFailure,
 )
 from cube.ports.clock import Clock
 from cube.ports.volume_backups import BackupRepository
-from cube.ports.volumes import VolumeDisk
+from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.moves import space_needed_bytes
 from cube.volumes.core.retention import expired_backups
@@ -88,7 +89,9 @@ class BackupScheduleLoop:
     async def check(self) -> RecordRepositoryCheck:
         """Check the repository, restore one backup as a trial, and then delete old backups.
 
-        Nothing is deleted after a failure, because the old backups may be the only readable ones.
+        Nothing is deleted if the repository is damaged, because the old backups may be the only
+        readable ones. If only the trial's own files cannot be restored, other volumes' backups
+        still expire.
         """
         state = self._states.state
         stage, failure = CheckStage.CHECK, None
@@ -101,22 +104,40 @@ class BackupScheduleLoop:
             trial = schedule.trial_backup(state, backups)
             if trial is not None:
                 volume = min(trial.snapshot.series)
-                needed_bytes = TRIAL_SPACE_FACTOR * space_needed_bytes(trial.snapshot.size_bytes)
-                has_free_space = needed_bytes <= await self._disk().free_bytes()
-                await repository.try_restore(trial.snapshot.id, has_free_space=has_free_space)
+                failure = await self._try_restore(repository, trial.snapshot)
             if missing := schedule.missing_backup(state, backups):
                 raise VolumeFailed(FailureCode.NO_DATA, missing)
-            stage = CheckStage.PRUNE
+            if trial is not None and failure is not None:
+                failed = trial.snapshot.series.keys()
+                backups = [other for other in backups if failed.isdisjoint(other.snapshot.series)]
+            else:
+                stage = CheckStage.PRUNE
             await repository.forget(expired_backups(self._states.state, backups))
             await repository.prune()
         except VolumeFailed as error:
-            failure = error.failure
+            failure = failure or error.failure
         return RecordRepositoryCheck(
             repository=state.settings.volumes.repository,
             stage=stage,
             volume=volume,
             failure=failure,
         )
+
+    async def _try_restore(
+        self, repository: BackupRepository, snapshot: VolumeSnapshot
+    ) -> VolumeFailure | None:
+        """Return why the snapshot's files cannot be restored. Raise VolumeFailed if it is unreadable."""
+        failure = None
+        needed_bytes = TRIAL_SPACE_FACTOR * space_needed_bytes(snapshot.size_bytes)
+        if needed_bytes <= await self._disk().free_bytes():
+            try:
+                await repository.try_restore(snapshot.id, has_free_space=True)
+            except VolumeFailed as error:
+                failure = error.failure
+            else:
+                return None
+        await repository.try_restore(snapshot.id, has_free_space=False)
+        return failure
 
     def _is_check_due(self) -> bool:
         return schedule.is_check_due(self._states.state, self._node_id, self._clock.now_ms())

@@ -83,3 +83,4 @@ async def test_trial_restore_of_a_path_that_looks_like_nested_json_fails_without
     snapshot = await back_up(restic, "db", volume, AT_MS)
     with pytest.raises(VolumeFailed):
         await restic.try_restore(snapshot, has_free_space=True)
+    await restic.try_restore(snapshot, has_free_space=False)  # so other backups still expire

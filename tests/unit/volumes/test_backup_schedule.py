@@ -7,8 +7,10 @@ from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model import commands as c
+from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.job import VolumeOptions
@@ -183,9 +185,34 @@ async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_tria
     repository = AsyncMock(**{"backups.return_value": stored})
     if broken:
         getattr(repository, broken).side_effect = VolumeFailed(FailureCode.REPOSITORY)
+    result = await check(cluster.state, repository)
+    assert (result.stage, result.failure and result.failure.code) == (stage, code)
+    assert repository.forget.await_count == (stage is CheckStage.PRUNE)
+
+
+@pytest.mark.promise("P2")
+async def test_files_that_fail_a_trial_restore_do_not_keep_other_backups_from_expiring(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    other = replace(STORED, snapshot=replace(STORED.snapshot, id="other", series={"other": "a"}))
+    repository = AsyncMock(**{"backups.return_value": [STORED, other]})
+    repository.try_restore.side_effect = [VolumeFailed(FailureCode.REPOSITORY), None]
+    monkeypatch.setattr(
+        "cube.volumes.backup_schedule_loop.expired_backups",
+        lambda _state, backups: [backup.snapshot.id for backup in backups],
+    )
+    result = await check(cluster.state, repository)
+    assert (result.stage, result.volume) == (CheckStage.RESTORE, "data")
+    assert result.failure is not None
+    repository.forget.assert_awaited_once_with(["other"])
+
+
+async def check(state: ClusterState, repository: AsyncMock) -> RecordRepositoryCheck:
     loop = BackupScheduleLoop(
         node_id=A,
-        states=MagicMock(state=cluster.state),
+        states=MagicMock(state=state),
         caught_up=asyncio.Event(),
         propose=AsyncMock(),
         clock=MagicMock(),
@@ -193,9 +220,7 @@ async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_tria
         repository=lambda: repository,
         disk=lambda: AsyncMock(**{"free_bytes.return_value": 1 << 40}),
     )
-    result = await loop.check()
-    assert (result.stage, result.failure and result.failure.code) == (stage, code)
-    assert repository.forget.await_count == (stage is CheckStage.PRUNE)
+    return await loop.check()
 
 
 @pytest.mark.parametrize(("failure", "chosen"), [(None, "logs"), (FAILURE, "data")])
