@@ -178,7 +178,7 @@ async def survive(run: Coroutine[None, None, None], proposed: Sequence[c.Body]) 
         if isinstance(body, RecordStream):
             assert 0 <= body.number < 2**63 and 0 <= body.size_bytes < 2**63
         if isinstance(body, RecordStream) and (database := body.database):
-            assert re.fullmatch(r"[1-9][0-9]{0,9}:[0-9]{1,10}", database.owner)
+            assert re.fullmatch(r"[0-9]{1,10}:[0-9]{1,10}", database.owner)
             assert re.fullmatch(r"-?[0-9]{1,19}", database.system_id)
             assert is_one_line(database.directory, 1_024) and "/../" not in database.directory
             assert 0 < database.port < 2**16
@@ -206,7 +206,7 @@ async def watch_home(odd: dict[str, bytes]) -> Streaming:
 @example(with_word(HOME, b'"10"', b'"many"'))
 @example(with_word(HOME, b'"5432"', b'"%d"' % 2**64))
 @example(with_word(HOME, b'"/data"', b'"/data/../proc"'))
-@example(with_word(HOME, b"999:999", b"0:0"))
+@example(with_word(HOME, b"999:999", b"--reference=/"))
 @example(with_word(HOME, b"9, 9, 9", b"%d, %d, 0" % (2**70, 2**70)))
 def test_home_survives_any_answer_of_its_database(odd: dict[str, bytes]) -> None:
     run_virtual(watch_home(odd))

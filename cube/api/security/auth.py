@@ -51,7 +51,8 @@ _TOKEN_HINT = "create one with `cube token create` and send it as Authorization:
 _ROLE_HINT = "use a token with that role (CUBE_TOKEN or --token-file), or run `cube token create`"
 _NODE_HINT = (
     "export CUBE_TOKEN=$(cube token create --role operator --lifetime 12h)\n"
-    "no token is needed if you run this as root on a node, using that node's own address"
+    "no token is needed if you run this as root on a node, using that node's own address, "
+    "with CUBE_CACERT unset"
 )
 
 

@@ -22,7 +22,8 @@ CERTIFICATES_REPLACED = (
 )
 _NO_RESPONSE = (
     "the cluster may have revoked your token; if so, get a new one as root on a node: delete any "
-    "operator-token file there, and run cube token create --role operator"
+    "operator-token file there, unset CUBE_TOKEN and CUBE_CACERT, and run "
+    "cube token create --role operator"
 )
 
 

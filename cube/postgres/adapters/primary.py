@@ -29,7 +29,7 @@ BACKUP_STALL_S = 900.0
 SCRAM_ITERATIONS = 4_096
 _AGENT, _HELPER = "cube agent", "cube helper"  # the connections' application names
 _END = b"-- end --\n"
-_OWNER = re.compile(r"[1-9][0-9]{0,9}:[0-9]{1,10}")  # PostgreSQL never runs as root
+_OWNER = re.compile(r"[0-9]{1,10}:[0-9]{1,10}")
 # The options in scripts.py cannot turn these off, because older versions lack them.
 _TIMEOUTS = "pg_settings where name in ('idle_session_timeout', 'transaction_timeout')"
 _SESSION = f"""

@@ -267,7 +267,8 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     effect = "tasks that use them will wait until you run cube volume recover"
     count = plural(len(owners), "volume")
     loss = f"this abandons {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
-    return [loss, effect, *restore_hints(volumes)]
+    changed = [volume for volume in volumes if not volume.unchanged]
+    return [loss, effect, *restore_hints(changed)] if changed else [loss]
 
 
 def _standby_warnings(client: Client, node: NodeView) -> tuple[list[str], list[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from cube.api.render import explanation_view
 from cube.cli.commands.nodes import drain
 from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
+from cube.cli.commands.nodes.node import _volume_loss_warnings
 from cube.cli.exits import CommandError
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
@@ -145,6 +147,15 @@ async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
         assert done.code == 0, done.err
         assert f"abandons 1 volume on {name}: " in done.err
         assert "of shop.db.0" in done.err
+
+
+@pytest.mark.parametrize("unchanged", [False, True])
+def test_node_removal_suggests_no_restore_of_a_projects_unchanged_files(unchanged: bool) -> None:
+    node = Mock(id="a")
+    volume = Mock(node_id="a", standby=None, backup=Mock(at=None), unchanged=unchanged)
+    warnings = "\n".join(_volume_loss_warnings(Mock(volumes=lambda: [volume]), node))
+    assert ("cube volume restore" in warnings) is not unchanged
+    assert ("will wait" in warnings) is not unchanged
 
 
 def test_drain_reports_once_that_a_pull_has_failed_after_its_first_explanation(
