@@ -16,7 +16,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
 from cube.model.storage.streams import RecordArchive
 from cube.model.volume_options import archives_wal
 from cube.model.volume_sets import set_of
@@ -160,6 +160,7 @@ class _Archiver:
         self._uploaded: Position | None = None
         self._uploading = asyncio.Lock()
         self._base_at_ms = 0
+        self._awaits_base = False
 
     async def run(self) -> None:
         clock = self._loop.clock
@@ -187,18 +188,36 @@ class _Archiver:
     async def upload(self, *, is_forced: bool = False) -> Position | None:
         """Upload any new commits. Return the server's position, or None if it is not archived."""
         async with self._uploading:
+            if self._awaits_base and self._is_backup_running():
+                return None
             last, unless = self._uploaded, ""
             if last and not is_forced and self._loop.clock.now_ms() < last.at_ms + IDLE_MS:
                 unless = last.activity
             position = await self._store.position(unless) if self._is_on else None
             if position is not None and position.activity != unless:
+                is_backup_running = self._is_backup_running()
                 archive = self._archive or await self._store.read()
+                # A chain's first piece must reach back to the start of a backup that precedes it.
+                chains = {piece.chain for piece in archive.pieces}
+                self._awaits_base = (
+                    is_backup_running and position.chain(self._lineage) not in chains
+                )
+                if self._awaits_base:
+                    self._archive = None
+                    return None
                 piece, files = next_piece(archive, self._lineage, position)
                 await self._store.upload(piece, files)
                 self._archive = Archive(archive.bases, [*archive.pieces, piece])
                 self._uploaded = position
                 _log.debug("wal_archived volume=%s files=%d", self._name, len(files))
             return position
+
+    def _is_backup_running(self) -> bool:
+        return any(
+            operation.request.kind is OperationKind.BACKUP
+            and operation.uses(self._loop.node_id, self._name)
+            for operation in self._loop.states.state.storage.active()
+        )
 
     async def _read(self) -> Archive:
         async with self._uploading:

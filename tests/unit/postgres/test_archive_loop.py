@@ -15,12 +15,19 @@ from cube.api.slots import SlotsOfJobs
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.findings import FindingCode, Topic
-from cube.model.storage.operations import FailureCode, VolumeSettings
+from cube.model.outcome import Done
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationStep,
+    VolumeSettings,
+)
 from cube.postgres.archive_loop import ArchiveLoop
 from cube.postgres.core.archive import Archive, Base, Piece, Position
 from tests.fakes.cluster import FakeCluster
 from tests.support.virtual_time import VirtualClock
-from tests.support.volume_operations import complete, data_on
+from tests.support.volume_operations import complete, data_on, start
 from tests.unit.postgres.test_streams import Streaming
 from tests.unit.volumes.test_move_loops import virtual
 
@@ -106,6 +113,25 @@ async def test_base_backup_follows_an_outage_only_if_wal_was_dropped() -> None:
             store.segment, store.is_down = store.segment + dropped, False
             await asyncio.sleep(120)
             assert len(store.bases) == bases
+
+
+@pytest.mark.parametrize("has_pieces", [False, True])
+@virtual
+async def test_first_piece_waits_for_a_running_backup_to_say_where_it_begins(
+    has_pieces: bool,
+) -> None:
+    cluster = Streaming()
+    async with archiving(cluster) as store:
+        assert isinstance(start(cluster, "backup", "a", "a"), Done)
+        if has_pieces:
+            store.pieces.append(Piece(store.chain, 1, SEGMENT, SEGMENT, 0))
+        await asyncio.sleep(15)
+        assert len(store.pieces) == (2 if has_pieces else 0)
+        assert store.commits == 1
+        record = BackupRecord(snapshot="abc", at_ms=5)
+        cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
+        await asyncio.sleep(10)
+        assert store.pieces
 
 
 @virtual
