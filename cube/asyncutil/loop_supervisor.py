@@ -58,7 +58,9 @@ class LoopSupervisor:
             reset_timer = loop.call_later(STABLE_AFTER_S, self._failing.pop, name, None)
             try:
                 await run()
-            except Exception as error:  # noqa: BLE001 - error boundary, see DESIGN.md
+            except Exception as error:
+                if loop.is_closed():
+                    raise  # the garbage collector is closing this coroutine
                 if loop.time() - started_s > STABLE_AFTER_S:
                     pause_s, first = RESTART_S, None
                 _log.critical("loop_died name=%s restart_in_s=%g", name, pause_s, exc_info=True)

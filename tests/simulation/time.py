@@ -159,7 +159,7 @@ class ProcessLoop(_EventLoop):
         return True
 
     def is_closed(self) -> bool:
-        return False
+        return self.is_killed
 
     def call_soon(  # type: ignore[override]
         self, callback: Callback, *args: Any, context: contextvars.Context | None = None
