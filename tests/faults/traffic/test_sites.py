@@ -290,6 +290,11 @@ def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
 
 def test_requests_to_every_node_are_logged_and_counted(shop: Shop) -> None:
     for site in shop.sites:
+        # Until then, the node forwards its visitors to another node's proxy, which logs them.
+        shop.cluster.wait_for(
+            "its own proxy answers",
+            lambda own=site: own.ask(HEALTH_PATH, tls=False)[0] == 200,  # type: ignore[misc]
+        )
         assert site.ask("/logged?token=s3cr3t")[0] == 404
     found = shop.cluster.wait_for("both are logged", lambda: logged(shop, "/logged?")[1:])
     assert (found[0]["site"], found[0]["status"]) == (HOST, 404)
