@@ -356,7 +356,7 @@ def test_any_account_file_yields_valid_ids(text: bytes, user: str) -> None:
 
 
 @given(answers_like(b'{"dir/name": "mark:644:1.1:kept", "/ff": "/"}'))
-def test_any_manifest_in_a_volume_can_be_written_again(data: bytes) -> None:
+def test_any_parsed_manifest_can_be_serialized(data: bytes) -> None:
     encode_manifest(parse_manifest(data))
 
 

@@ -205,7 +205,7 @@ def token_of(authorization: str) -> ApiToken:
 
 
 def successor_of(request: web.BaseRequest) -> ApiToken | None:
-    """Return the token that this request would replace its own with, if the request is repeatable.
+    """Derive the caller's next token, or return None without a token or an idempotency key.
 
     The successor depends on nothing in the cluster, so any node can give it to a retry, even after
     a rotation. Raise Problem if the request's token is malformed.

@@ -14,7 +14,7 @@ from cube.model.storage.operations import STAGING_PREFIX
 
 
 class Mounts(enum.Enum):
-    """What a helper container may mount, besides an empty scratch volume and its repository."""
+    """The data that a helper container may mount, besides a scratch volume and its repository."""
 
     NOTHING = enum.auto()
     AGENT_DIRECTORY = enum.auto()
@@ -24,7 +24,7 @@ class Mounts(enum.Enum):
 
 
 class Trust(enum.Enum):
-    """What runs in a helper container, and what it knows."""
+    """The programs and secrets in a helper container."""
 
     CREDENTIALS = enum.auto()  # restic, with the repository's secrets and the host's network
     PLAIN = enum.auto()  # Cube's programs, without secrets or a network

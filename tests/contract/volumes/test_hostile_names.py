@@ -49,7 +49,7 @@ def plant_directories(root: Path, start: str, path_bytes: int) -> None:
     os.close(parent)
 
 
-async def test_failed_backup_forgets_its_own_snapshot_and_none_that_a_files_name_names(
+async def test_file_name_cannot_make_a_failed_backup_forget_another_snapshot(
     node: BackupRig, restic: Restic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = await node.new_volume(STAGING_PREFIX)

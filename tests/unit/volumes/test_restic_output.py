@@ -149,7 +149,7 @@ def test_truncated_warning_about_a_changed_host_key_lacks_the_reason() -> None:
 @pytest.mark.promise("P2")
 @pytest.mark.parametrize("depth", [900, 990, 1_400, 100_000])
 @pytest.mark.parametrize("key", ["message", "error", "other"])
-def test_deeply_nested_line_is_no_message_and_has_a_text(key: str, depth: int) -> None:
+def test_deeply_nested_line_is_treated_as_plain_text(key: str, depth: int) -> None:
     line = f'{{"{key}":{"[" * depth}{"]" * depth}}}'.encode()
     assert output.parse_message(line) is None
     assert isinstance(output.plain_text(line), str)

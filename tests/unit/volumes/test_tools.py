@@ -51,7 +51,7 @@ def test_containers_are_created_only_for_tasks_and_in_two_confined_ways() -> Non
     }
 
 
-def test_each_row_belongs_to_one_place_so_that_a_new_tool_needs_its_own() -> None:
+def test_each_tool_has_its_own_row() -> None:
     uses = Counter(
         node.attr
         for text in SOURCES.values()

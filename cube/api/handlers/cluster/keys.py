@@ -55,7 +55,10 @@ async def rotate_ca(call: Call) -> Reply[CaView]:
 
 
 def ca_view_after_theft(call: Call) -> CaView:
-    """Return the CA's status. The theft began the rotation, unless another one must follow it."""
+    """Return the CA's status after the removal of a stolen node.
+
+    The removal starts a rotation, unless one was already in progress; then it schedules another.
+    """
     return ca_view(call, begun=not call.state.trust.is_rotation_due)
 
 

@@ -32,7 +32,8 @@ from cube.model.views.access import TokenMade
 from cube.model.views.theft import RecentNodeView, TheftView
 
 RECENT_MS = 30 * 86_400_000
-# The thief may know the caller's token, so only the key keeps its successor secret.
+# The caller's new token is derived from the old one, which the thief may know, and from the
+# idempotency key. The key must therefore be too long to guess.
 IDEMPOTENCY_KEY_CHARS_MIN = 16
 # These tokens are saved in a node's data directory. The state does not record which node holds each
 # token, so all of them are treated as stolen.
