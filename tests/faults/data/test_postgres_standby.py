@@ -236,6 +236,9 @@ def test_backup_freezes_nothing_and_its_restore_accepts_commits(bank: Bank) -> N
     bank.team.cube("volume", "restore", VOLUME, "--yes")
     bank.sql("insert into ledger values (0)")
     bank.check_ledger()
+    # Cube follows a restore with a new base backup, which would block the next test's move.
+    bank.team.cube("cluster", "settings", "volume_repository=off")
+    bank.wait("no backup is running", lambda: not bank.volume().get("operation"))
 
 
 def test_unsafe_setting_ends_the_protection_until_it_is_undone(bank: Bank) -> None:
@@ -391,6 +394,9 @@ def test_newest_server_with_busybox_keeps_its_settings_and_rewinds_its_old_home(
     shown = bank.sql("show work_mem", "show temp_buffers", "show lock_timeout")
     assert shown.split() == ["7MB", "9MB", "0"]
     assert bank.sql("select pg_read_file('Server 1.key')") == "key"
+    repository = team.checkout / "newest-backups"
+    repository.mkdir()
+    team.cube("cluster", "settings", f"volume_repository={repository}")
     team.cube("volume", "backup", VOLUME)
     with bank.writing():  # only the WAL has these commits
         pass
