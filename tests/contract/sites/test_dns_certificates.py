@@ -73,7 +73,7 @@ async def verified_serial(cluster: RealCluster, caddy: CaddyProcess, root: str, 
     read = X509SiteCertificates().read
     found = {host: read(cluster.kept(f"cert/{host}") or b"", host) for host in (ZONE, ALL)}
     sites = [Site(host, "", "shop", "web", ("127.0.0.1:9",)) for host in found]
-    assert await caddy.proxy.load(caddy.document(*sites, certificates=found)) == ""
+    await caddy.load(caddy.document(*sites, certificates=found))
     tls = ssl.create_default_context(cadata=root)
     _, writer = await asyncio.open_connection(HOST, caddy.ports[1], ssl=tls, server_hostname=name)
     serial = str(writer.get_extra_info("peercert")["serialNumber"])

@@ -117,7 +117,7 @@ def site(task: str, *steps: Middleware, path: str = "", job: str = "shop") -> Si
 
 
 async def load(caddy: CaddyProcess, *sites: Site, trusted: tuple[str, ...] = ()) -> None:
-    assert await caddy.proxy.load(caddy.document(*sites, trusted=trusted, users=USERS)) == ""
+    await caddy.load(caddy.document(*sites, trusted=trusted, users=USERS))
 
 
 # Logins
@@ -276,7 +276,7 @@ async def test_grpc_streams_both_ways_outlasts_a_reload_and_then_releases_the_ta
         async def serve(*steps: Middleware) -> None:
             grpc = replace(site(f"127.0.0.1:{port}", *steps), is_h2c=True)
             made = caddy.document(grpc, certificates={"shop.org": certificate})
-            assert await caddy.proxy.load(made) == ""
+            await caddy.load(made)
 
         await serve()
         word, first_peer = await say(client, "one")
@@ -309,44 +309,58 @@ async def test_websocket_reaches_an_h2c_site_over_http_1(
         assert (await stream.receive()).type is aiohttp.WSMsgType.CLOSE
 
 
-async def upgrade(caddy: CaddyProcess, offers: tuple[str, ...]) -> tuple[int, list[str]]:
-    """Offer the protocols to a site that accepts any. Return the status, and what it was offered.
-
-    The request comes from a trusted balancer, so that no other rule changes its headers.
-    """
+@pytest.fixture
+async def offered(caddy: CaddyProcess) -> AsyncIterator[list[str]]:
+    """Serve a site that switches to any protocol, and yield the list of the offers that reach it."""
     received: list[str] = []
 
     async def switch(request: web.BaseRequest) -> web.Response:
-        received.extend(request.headers.getall("Upgrade", ()))
-        if not received:
+        offers = request.headers.getall("Upgrade", ())
+        received.extend(offers)
+        if not offers:
             return web.Response()
-        return web.Response(status=101, headers={"Connection": "Upgrade", "Upgrade": received[0]})
+        return web.Response(status=101, headers={"Connection": "Upgrade", "Upgrade": offers[0]})
 
     runner = web.ServerRunner(web.Server(switch), shutdown_timeout=0)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     try:
         await load(caddy, site(f"127.0.0.1:{runner.addresses[0][1]}"), trusted=("127.0.0.1/32",))
-        head = ["GET / HTTP/1.1", "Host: shop.org", "X-Forwarded-Proto: https"]
-        head += ["Connection: Upgrade", *(f"Upgrade: {offer}" for offer in offers), "", ""]
-        reader, writer = await asyncio.open_connection("127.0.0.1", caddy.ports[0])
-        with contextlib.closing(writer):
-            writer.write("\r\n".join(head).encode())
-            return int((await reader.readline()).split()[1]), received
+        yield received
     finally:
         await runner.cleanup()
 
 
+async def upgrade(caddy: CaddyProcess, offers: tuple[str, ...]) -> int:
+    """Offer the protocols to the site, and return the status.
+
+    The request comes from a trusted balancer, so that no other rule changes its headers.
+    """
+    head = ["GET / HTTP/1.1", "Host: shop.org", "X-Forwarded-Proto: https"]
+    head += ["Connection: Upgrade", *(f"Upgrade: {offer}" for offer in offers), "", ""]
+    reader, writer = await asyncio.open_connection("127.0.0.1", caddy.ports[0])
+    with contextlib.closing(writer):
+        writer.write("\r\n".join(head).encode())
+        return int((await reader.readline()).split()[1])
+
+
 @pytest.mark.promise("P1")
-async def test_upgrade_to_another_version_of_http_is_ignored(caddy: CaddyProcess) -> None:
+async def test_upgrade_to_another_version_of_http_is_ignored(
+    caddy: CaddyProcess, offered: list[str]
+) -> None:
     versions = ("h2c", "H2C", "h2", "h2c-14", "h3", "HTTP/2.0", "http/1.1", "HTTP", "TLS/1.2")
     for offers in (*zip(versions), ("websocket, h2c",), ("a,\tTLS",), ("websocket", "h2c")):
-        assert await upgrade(caddy, offers) == (200, []), offers
+        assert await upgrade(caddy, offers) == 200, f"{offers}\n{caddy.output.read_text()}"
+    assert offered == []
 
 
-async def test_upgrade_to_another_protocol_is_relayed(caddy: CaddyProcess) -> None:
-    for offer in ("websocket", "tailscale-control-protocol", "derp", "tcp", "spdy/3.1", "ssh2"):
-        assert await upgrade(caddy, (offer,)) == (101, [offer])
+async def test_upgrade_to_another_protocol_is_relayed(
+    caddy: CaddyProcess, offered: list[str]
+) -> None:
+    protocols = ["websocket", "tailscale-control-protocol", "derp", "tcp", "spdy/3.1", "ssh2"]
+    for protocol in protocols:
+        assert await upgrade(caddy, (protocol,)) == 101, protocol
+    assert offered == protocols
 
 
 # Sticky sessions

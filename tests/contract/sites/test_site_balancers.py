@@ -49,7 +49,7 @@ async def caddy(
     sites = (replace(shop, host="blog.org", path="/api", middlewares=steps), shop)
     try:
         await made.start()
-        assert await made.proxy.load(made.document(*sites, trusted=(f"{BALANCER}/32",))) == ""
+        await made.load(made.document(*sites, trusted=(f"{BALANCER}/32",)))
         yield made
     finally:
         made.kill()

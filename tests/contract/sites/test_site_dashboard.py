@@ -62,7 +62,7 @@ async def test_proxy_forwards_users_requests_and_streams_only_to_a_verified_agen
 
         async def load(*cas: str) -> None:
             site = Site("shop.org", "", "", "", agent, agent_cas=cas)
-            assert await caddy.proxy.load(caddy.document(site)) == ""
+            await caddy.load(caddy.document(site))
 
         async def status(path: str, **headers: Any) -> int:
             async with client.get(path, headers=headers, **TO_SHOP) as answer:

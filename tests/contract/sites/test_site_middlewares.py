@@ -120,7 +120,7 @@ async def load(
 ) -> None:
     assert steps is not None
     site = Site("shop.org", "", "shop", "web", (backend,), is_tls, steps)
-    assert await proxy.proxy.load(proxy.document(site)) == ""
+    await proxy.load(proxy.document(site))
 
 
 @pytest.mark.parametrize(("used", "request_line", "expected"), CASES)
@@ -153,7 +153,7 @@ async def test_paths_that_differ_in_case_lead_to_different_sites(
     steps = (Middleware(response_headers={"Site": "inner"}),)
     inner = Site("shop.org", "/a-b~", "shop", "api", (backends[0],), False, steps)
     outer = Site("shop.org", "", "shop", "web", (backends[0],))
-    assert await caddy.proxy.load(caddy.document(inner, outer)) == ""
+    await caddy.load(caddy.document(inner, outer))
     for path, site in (("/a-b~/c", "inner"), ("/A-b~/c", None), ("/a-b~c", None)):
         found = await ask(caddy.ports[1], f"GET {path}", "Status", "Site", "Got-Cube-Target")
         assert found == {"Status": "200", "Site": site, "Got-Cube-Target": None}
@@ -187,7 +187,7 @@ async def test_only_a_trusted_proxy_can_send_the_headers_that_traefik_guards(
     caddy: CaddyProcess, backends: list[str], trusted: tuple[str, ...], expected: list[str | None]
 ) -> None:
     site = Site("shop.org", "", "shop", "web", (backends[0],))
-    assert await caddy.proxy.load(caddy.document(site, trusted=trusted)) == ""
+    await caddy.load(caddy.document(site, trusted=trusted))
     headers = {"Host": "shop.org"} | dict.fromkeys(FORGED, "forged")
     async with (
         aiohttp.ClientSession(headers=headers) as client,
@@ -201,7 +201,7 @@ async def test_redirect_does_not_limit_the_urls_of_another_site_on_its_host(
 ) -> None:
     other = Site("shop.org", "/blog", "blog", "web", (backends[0],))
     site = Site("shop.org", "", "shop", "web", (backends[0],), False, translate([MOVE]) or ())
-    assert await caddy.proxy.load(caddy.document(other, site)) == ""
+    await caddy.load(caddy.document(other, site))
     found = await ask(caddy.ports[1], f"GET /blog/{'a' * 8000}", "Status", "Got-Cube-Url")
     assert found == {"Status": "200", "Got-Cube-Url": None}
 
@@ -213,7 +213,7 @@ async def test_client_cannot_remove_the_proxys_headers_by_naming_them_in_connect
     caddy: CaddyProcess, backends: list[str], connection: str
 ) -> None:
     site = Site("shop.org", "", "shop", "web", (backends[0],), False, translate([STRIP]) or ())
-    assert await caddy.proxy.load(caddy.document(site)) == ""
+    await caddy.load(caddy.document(site))
     async with (
         aiohttp.ClientSession(headers={"Host": "shop.org", "Connection": connection}) as client,
         client.get(f"https://127.0.0.1:{caddy.ports[1]}/api/a", **TO_SHOP) as answer,

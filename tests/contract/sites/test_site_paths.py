@@ -239,7 +239,7 @@ async def cube(
     client = Client(caddy.ports[1])
     try:
         await caddy.start()
-        assert await caddy.proxy.load(cube_document(caddy, backends)) == ""
+        await caddy.load(cube_document(caddy, backends))
         yield client
     finally:
         client.close()

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import psutil
 import pytest
 from aiohttp import web
 
@@ -80,6 +81,22 @@ class CaddyProcess:
             return self.ask("/", "no-site.org")[0] > 0
         return False
 
+    async def load(self, config: bytes) -> None:
+        """Load a configuration, and wait until the previous one accepts no more connections.
+
+        Caddy closes the old sockets in the background, and they share their ports with the new.
+        """
+        assert await self.proxy.load(config) == ""
+        async with asyncio.timeout(20):
+            while self._has_old_sockets():  # noqa: ASYNC110 - polls another process
+                await asyncio.sleep(0.02)
+
+    def _has_old_sockets(self) -> bool:
+        assert self._process is not None
+        sockets = psutil.Process(self._process.pid).net_connections("tcp")
+        addresses = [sock.laddr for sock in sockets if sock.status == psutil.CONN_LISTEN]
+        return len(addresses) > len(set(addresses))
+
     def kill(self) -> None:
         if self._process is not None:
             self._process.kill()
@@ -109,7 +126,7 @@ async def caddy(tmp_path: Path) -> AsyncIterator[CaddyProcess]:
 
 async def test_proxy_serves_last_loaded_configuration_after_restart(caddy: CaddyProcess) -> None:
     assert caddy.ask("/")[0] == 404
-    assert await caddy.proxy.load(caddy.document(SITE)) == ""
+    await caddy.load(caddy.document(SITE))
     assert caddy.ask("/")[0] == 308
     before = caddy.proxy.mark()
     caddy.kill()
@@ -127,7 +144,7 @@ async def test_proxy_answers_acme_challenges_for_any_host_and_leaks_no_files(
     caddy.proxy.answer({"a_-B": "a.thumb", "other": "b.thumb", "../caddy.json": "no"})
     assert caddy.ask(f"{challenge_path}a_-B", "whoever.org") == (200, "a.thumb")
     caddy.proxy.answer({"other": "c.thumb"})
-    assert await caddy.proxy.load(caddy.document(SITE)) == ""
+    await caddy.load(caddy.document(SITE))
     assert caddy.ask(f"{challenge_path}other") == (200, "c.thumb")
     assert caddy.ask(f"{challenge_path}a_-B")[0] == 308
     for bad_token in ("", "../caddy.json", "%2e%2e/caddy.json", "..%2fcaddy.json", "other/x"):
@@ -135,7 +152,7 @@ async def test_proxy_answers_acme_challenges_for_any_host_and_leaks_no_files(
 
 
 async def test_configuration_rejected_by_proxy_has_no_effect(caddy: CaddyProcess) -> None:
-    assert await caddy.proxy.load(caddy.document(SITE)) == ""
+    await caddy.load(caddy.document(SITE))
     assert "unknown" in await caddy.proxy.load(b'{"apps": {"unknown": {}}}')
     assert caddy.ask("/")[0] == 308
     caddy.kill()
@@ -179,7 +196,7 @@ TO_SHOP: dict[str, Any] = {"ssl": False, "server_hostname": "shop.org"}
 async def test_only_a_trusted_proxy_can_report_the_client_address(
     caddy: CaddyProcess, echo_site: Site, trusted: tuple[str, ...], seen: str
 ) -> None:
-    assert await caddy.proxy.load(caddy.document(echo_site, trusted=trusted)) == ""
+    await caddy.load(caddy.document(echo_site, trusted=trusted))
     async with (
         aiohttp.ClientSession(
             headers={"Host": "shop.org", "X-Forwarded-For": "192.0.2.7"}
@@ -195,13 +212,13 @@ async def test_websocket_stays_open_when_another_site_is_added(
     version = await asyncio.to_thread(subprocess.check_output, [CADDY, "version"])
     if version.lstrip(b"v").startswith(b"2.6."):
         pytest.skip("needs Caddy 2.7 or later: run scripts/tools/conda-programs")
-    assert await caddy.proxy.load(caddy.document(echo_site)) == ""
+    await caddy.load(caddy.document(echo_site))
     async with (
         aiohttp.ClientSession(headers={"Host": "shop.org"}) as client,
         client.ws_connect(f"https://127.0.0.1:{caddy.ports[1]}/", **TO_SHOP) as stream,
     ):
         other = Site("blog.org", "", "blog", "web", ("127.0.0.1:9",))
-        assert await caddy.proxy.load(caddy.document(echo_site, other)) == ""
+        await caddy.load(caddy.document(echo_site, other))
         await stream.send_str("still here")
         assert await stream.receive_str() == "still here"
 
@@ -234,7 +251,7 @@ async def numbered(caddy: CaddyProcess) -> AsyncIterator[tuple[Backend, Ask]]:
     ):
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         site = Site("shop.org", "", "shop", "web", (address,))
-        assert await caddy.proxy.load(caddy.document(site)) == ""
+        await caddy.load(caddy.document(site))
 
         async def ask(method: str) -> int:
             async with client.request(

@@ -95,7 +95,7 @@ async def test_wildcard_gets_only_the_names_that_no_other_site_has(
     sites = [replace(site, upstreams=(backends[site.job],)) for site in planned]
     now_ms = int(time.time() * 1000)
     made = {s.host: X509SiteCertificates().make(b"k" * 32, s.host, now_ms) for s in sites}
-    assert await caddy.proxy.load(caddy.document(*sites, certificates=made)) == ""
+    await caddy.load(caddy.document(*sites, certificates=made))
     client = Client(caddy.ports[1])
     try:
         got = [(h, path, "".join((await client.reach(h, path))[:1])) for h, path, _ in REQUESTS]
@@ -118,7 +118,7 @@ async def test_wildcard_gets_no_spelling_of_a_guarded_site_of_the_same_service(
     cluster.submit(job("web", {"web": group}))
     planned = SitePlanner(NodeId("id-a")).plan(cluster.state)
     sites = [replace(site, upstreams=(backends["web"],)) for site in planned]
-    assert await caddy.proxy.load(caddy.document(*sites)) == ""
+    await caddy.load(caddy.document(*sites))
     hosts = ("admin.a.org", "Admin.a.org:1", "admin.a.org.", "x,admin.a.org", "%61dmin.a.org")
     paths = ("/admin", "/Admin", "/admin.php", "//admin", "/x/../admin", "/%61dmin")
     requests = [*((host, "/") for host in hosts), *(("b.a.org", path) for path in paths)]
