@@ -47,6 +47,8 @@ def test_dropped_table_comes_back_by_a_restore_across_a_failover(tmp_path: Path)
         early = finished_second(bank.sql)
         bank.sql("select pg_switch_wal()", "update notes set note = 'late'")
         with bank.writing():
+            # On a busy machine, the standby may fall out of sync while it receives that segment.
+            bank.wait_until_in_sync()
             bank.pull_plug(home)
             bank.wait_for_commit()
         before_drop = finished_second(bank.sql)
