@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support import programs
+from tests.support.early_failures import EarlyFailures
 from tests.support.environment import isolate_process
 from tests.support.suites import UNIT_FOLDERS
 from tests.support.timing import Timing
@@ -35,12 +36,15 @@ settings.load_profile(os.environ.get("CUBE_TEST_SEEDS", "fixed"))
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="count a skipped test as a failure")
+    parser.addoption("--early-failures", action="store_true", help="print each failure at once")
     parser.addoption("--times", type=Path, metavar="FILE", help="record each test file's time")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if output := config.getoption("times"):
         config.pluginmanager.register(Timing(output))
+    if config.getoption("early_failures"):
+        config.pluginmanager.register(EarlyFailures(config))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -167,7 +167,7 @@ def _account_dependent_unit_tests() -> list[str]:
 def _ci_suite(summary: str, *paths: str) -> Suite:
     """Return a suite for .ci/run, which has already run the quick suite on a bare system."""
     paths = (*paths, *_account_dependent_unit_tests())
-    return replace(ALL, summary=summary, paths=paths, options=("--no-skips",))
+    return replace(ALL, summary=summary, paths=paths, options=("--no-skips", "--early-failures"))
 
 
 _CONTRACTS = sorted(

@@ -70,6 +70,15 @@ def test_failed_test_fails_the_run_without_a_retry(tmp_path: Path) -> None:
     assert lines[-1].startswith("1 failed in ")
 
 
+@pytest.mark.parametrize("workers", ["-n0", "-n1"])
+def test_early_failure_is_printed_once_before_the_summary(tmp_path: Path, workers: str) -> None:
+    source = "def test_a(): raise ValueError('broken')"
+    _, lines = finish(start(tmp_path, source, "--early-failures", workers))
+    before_summary = "\n".join(lines).partition("= FAILURES =")[0]
+    assert before_summary.count("test_a failed:") == 1
+    assert "ValueError: broken" in before_summary
+
+
 @pytest.mark.parametrize(
     ("options", "code", "summary"),
     [((), 0, "1 passed, 1 skipped in "), (("--no-skips",), 1, "1 failed, 1 passed in ")],
