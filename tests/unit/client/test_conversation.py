@@ -296,8 +296,8 @@ def test_flood_of_pings_does_not_grow_the_send_buffer_of_the_client() -> None:
                 server_socket.sendall(pings)
             conversation.resize(1, 2)
             conversation.resize(3, 4)
-            server_socket.sendall(plain(TEXT, b'{"ended":true,"exit_code":7}'))
             flooded.set()
+            server_socket.sendall(plain(TEXT, b'{"ended":true,"exit_code":7}'))
             done.wait(TIMEOUT_S)
 
     flooded, done = threading.Event(), threading.Event()
