@@ -249,14 +249,15 @@ def _group(
 
 def _no_next_run(after: HostLoss, job: Job, name: str, group: GroupSpec) -> causes.Cause | None:
     """Return why no other node can run a cron job's group, or None if one can."""
-    lacked, platforms = "", after.state.platforms_of(job, group)
+    lack = None
+    platforms = after.state.platforms_of(job, group)
     for node in after.state.nodes.values():
         is_fit = node.id != after.lost and filters.may_ever_take(
             group, node, platforms, after.now_ms
         )
-        if is_fit and not (lacked := after.lacks(node.id, job, name, group)):
+        if is_fit and not (lack := after.lacks(node.id, job, name, group)):
             return None
-    return causes.of_lack(job, name, lacked) if lacked else causes.no_other_node(job, name)
+    return causes.of_lack(job, name, lack) if lack else causes.no_other_node(job, name)
 
 
 def _failovers(before: HostLoss, after: HostLoss) -> list[Failover]:

@@ -1,16 +1,17 @@
 """Say why a group stays down after the loss of a host, and what would prevent that.
 
+`of_outage` tries the possible causes in turn. Throughout, `after` is the finished simulation of the
+loss, and `group_name` names the group of `job` that is being explained.
+
 The texts name no other job, because an application's token may read them.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-
 import msgspec
 
 from cube.compose.terms import advice_for
-from cube.manager.host_loss import HostLoss
+from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.diagnostics.volume_standbys import postgres_hint, stream_cause
@@ -65,12 +66,13 @@ def _is_compose(job: Job) -> bool:
     return job.versions[-1].format == "compose"
 
 
-def _key(job: Job, name: str, key: str) -> str:
+def _key(job: Job, group_name: str, key: str) -> str:
     """Return the path of a group's key, in the terms of the file that the job came from."""
-    return advice_for(job.spec, job.versions[-1].format)(f"groups.{name}.{key}")
+    return advice_for(job.spec, job.versions[-1].format)(f"groups.{group_name}.{key}")
 
 
 def _set_options(job: Job, volume: str, **options: str) -> str:
+    """Say how to set a volume's options in the file that the job came from."""
     if _is_compose(job):
         pairs = ", ".join(f"{key}: {value}" for key, value in options.items())
         return f"add x-cube: {{{pairs}}} to the volume in the compose file"
@@ -78,24 +80,25 @@ def _set_options(job: Job, volume: str, **options: str) -> str:
     return f"set {pairs} in [volumes.{volume}]"
 
 
-def already_down(job: Job, name: str) -> GroupForecastView:
-    view = Cause("it is already down", f"cube why {job.name}").view(name)
+def already_down(job: Job, group_name: str) -> GroupForecastView:
+    view = Cause("it is already down", f"cube why {job.name}").view(group_name)
     return msgspec.structs.replace(view, is_down_already=True)
 
 
-def replica_fix(job: Job, name: str) -> str:
+def replica_fix(job: Job, group_name: str) -> str:
     """Say how a group that comes back could stay up instead, or return "" if it cannot."""
-    group = job.spec.groups[name]
+    group = job.spec.groups[group_name]
     if job.spec.type is not JobType.SERVICE or group.at_most_one or group.partner:
         return ""
     if group.count > 1:
         return "to avoid downtime, spread its tasks over several nodes with cube rebalance"
-    return f"to avoid downtime, set {_key(job, name, 'count')} to 2"
+    return f"to avoid downtime, set {_key(job, group_name, 'count')} to 2"
 
 
 def quorum_fix(after: HostLoss) -> str:
+    """Say how the cluster could keep its quorum."""
     silent = after.surroundings.silent
-    names = sorted(one.name for one in after.state.nodes.values() if one.facts.member in silent)
+    names = sorted(node.name for node in after.state.nodes.values() if node.facts.member in silent)
     if names:
         return f"bring {listed(names, NAMES_SHOWN_MAX)} back"
     if len(after.state.nodes) < 3:
@@ -103,164 +106,202 @@ def quorum_fix(after: HostLoss) -> str:
     return "make sure that three nodes are voters (cube raft members)"
 
 
-def without_quorum(after: HostLoss, job: Job, name: str, *, is_interrupted: bool) -> Cause | None:
+def without_quorum(
+    after: HostLoss, job: Job, group_name: str, *, is_interrupted: bool
+) -> Cause | None:
     """Return why the group is down in a cluster without a leader, or None if it keeps serving."""
-    group = job.spec.groups[name]
-    leased = [one for one in (group, job.spec.groups.get(group.partner)) if one and one.is_leased]
+    group = job.spec.groups[group_name]
+    partner = job.spec.groups.get(group.partner)
+    leases_ms = [spec.lost_after_ms for spec in (group, partner) if spec and spec.is_leased]
     if job.cron is not None:
         reason = "no run can start without a quorum"
     elif is_interrupted:
         reason = "tasks cannot be replaced without a quorum"
-    elif leased:
-        lease = format_duration(min(one.lost_after_ms for one in leased))
-        reason = f"its lease expires after {lease} without a quorum"
-    elif _waits_for_lost_standby(after, job, name):
+    elif leases_ms:
+        reason = f"its lease expires after {format_duration(min(leases_ms))} without a quorum"
+    elif _waits_for_lost_standby(after, job, group_name):
         reason = "commits block on the lost standby until quorum is restored"
     else:
         return None
     return Cause(reason, quorum_fix(after))
 
 
-def _waits_for_lost_standby(after: HostLoss, job: Job, name: str) -> bool:
-    state = after.state
-    own = (one for one in state.volumes.get(job.id, {}).values() if one.group == name)
-    standbys = filter(None, (state.storage.standby_of(one.node_id, one.name) for one in own))
-    return any(one.in_sync and one.target == after.lost for one in standbys)
+def _waits_for_lost_standby(after: HostLoss, job: Job, group_name: str) -> bool:
+    for volume in after.state.volumes.get(job.id, {}).values():
+        standby = after.state.storage.standby_of(volume.node_id, volume.name)
+        if (
+            volume.group == group_name
+            and standby
+            and standby.in_sync
+            and standby.target == after.lost
+        ):
+            return True
+    return False
 
 
-def of_outage(after: HostLoss, job: Job, name: str) -> Cause:
+def of_outage(after: HostLoss, job: Job, group_name: str) -> Cause:
     """Return why a group has no serving task at the end of the simulation."""
-    group = job.spec.groups[name]
+    group = job.spec.groups[group_name]
     if after.is_braked:
         reason = "tasks are not replaced while more than half of the nodes are not responding"
         return Cause(reason, "bring the other nodes back, or remove them with cube node rm")
-    if lacked := after.lacking.get((job.id, name)):
-        return of_lack(job, name, lacked)
-    if cause := of_volumes(after, job, name):
+    if lack := after.lacking.get((job.id, group_name)):
+        return of_lack(job, group_name, lack)
+    if cause := of_volumes(after, job, group_name):
         return cause
     if group.partner and group.partner not in after.serving[job.id]:
         reason = f"it shares the network of {group.partner}, which stays down"
         return Cause(reason, of_outage(after, job, group.partner).fix)
     if job.spec.is_everywhere(group):
-        return no_other_node(job, name)
-    found = explain_job(after.state, after.now_ms, after.state.jobs[job.id])
-    own = [one for one in found if one.group == name]
-    nodes = [node for one in own[:1] for node in one.nodes if node.node_id != after.lost]
-    codes = Counter(node.reasons[0].code for node in nodes if node.reasons)
-    if not codes:
-        is_waiting = any(why.code == "depends_on" for one in own for why in one.reasons)
-        reason = "it is waiting for a dependency" if is_waiting else "it is not replaced"
+        return no_other_node(job, group_name)
+    return _of_placement(after, job, group_name)
+
+
+def _of_placement(after: HostLoss, job: Job, group_name: str) -> Cause:
+    """Return why the scheduler places no replacement on the remaining nodes."""
+    state = after.state
+    explanations = [
+        explanation
+        for explanation in explain_job(state, after.now_ms, state.jobs[job.id])
+        if explanation.group == group_name
+    ]
+    examined = explanations[0].nodes if explanations else ()
+    remaining = [node for node in examined if node.node_id != after.lost]
+    unfit = [node for node in remaining if node.reasons]
+    if not unfit:
+        codes = {why.code for explanation in explanations for why in explanation.reasons}
+        reason = "it is waiting for a dependency" if "depends_on" in codes else "it is not replaced"
         return Cause(reason, f"cube why {job.name}")
-    best = min((node for node in nodes if node.reasons), key=lambda node: len(node.reasons))
-    is_evicted = any(task.preempted_by for task in after.state.tasks_of_job(job.id))
-    reason = (
-        "a job with a higher priority takes its place"
-        if is_evicted
-        else "it does not fit on any other node"
-    )
-    fix = _fix_for(after, job, name, best.reasons[0].code, best.node)
-    return Cause(f"{reason}: {tally(nodes)}", fix)
+    if any(task.preempted_by for task in state.tasks_of_job(job.id)):
+        reason = "a job with a higher priority takes its place"
+    else:
+        reason = "it does not fit on any other node"
+    closest = min(unfit, key=lambda node: len(node.reasons))
+    fix = _fix_for(after, job, group_name, closest.reasons[0].code, closest.node)
+    return Cause(f"{reason}: {tally(remaining)}", fix)
 
 
-def _fix_for(after: HostLoss, job: Job, name: str, code: str, node: str) -> str:
+def _fix_for(after: HostLoss, job: Job, group_name: str, code: str, node: str) -> str:
+    """Say how to remove the obstacle `code`, which keeps the group off `node`."""
     if code in (Obstacle.INELIGIBLE, Obstacle.DRAINING):
         return " and ".join(reopening_commands(after.state.nodes[after.state.node_names[node]]))
-    keys = {key.rpartition(".")[2]: _key(job, name, key) for key in _KEYS}
+    keys = {key.rpartition(".")[2]: _key(job, group_name, key) for key in _KEYS}
     return _FIXES.get(code, "add a node").format(node=node, **keys)
 
 
-def no_other_node(job: Job, name: str) -> Cause:
-    key = _key(job, name, "placement.constraints")
-    has_constraints = bool(job.spec.groups[name].placement.constraints)
+def no_other_node(job: Job, group_name: str) -> Cause:
+    key = _key(job, group_name, "placement.constraints")
+    has_constraints = bool(job.spec.groups[group_name].placement.constraints)
     fix = "add a node that can run it" + (f", or relax {key}" if has_constraints else "")
     return Cause("no other node can run it", fix)
 
 
-def of_lack(job: Job, name: str, lacked: str) -> Cause:
+def of_lack(job: Job, group_name: str, lack: Lack) -> Cause:
     """Return the cause for an image or a host path that the other nodes do not have."""
-    if lacked.startswith("/"):
-        fix = f"create it on the other hosts, or use a volume in {_key(job, name, 'mounts')}"
-        return Cause(f"the node that would take over does not have {lacked}", fix)
-    image = lacked.partition("@")[0]
+    if isinstance(lack, MissingPath):
+        fix = f"create it on the other hosts, or use a volume in {_key(job, group_name, 'mounts')}"
+        return Cause(f"the node that would take over does not have {lack.path}", fix)
+    docker = job.spec.groups[group_name].docker
+    image = lack.image.partition("@")[0]  # without its digest
     fix = f"cube image push {image}, and run the job again"
-    if split_registry(image)[0] or job.spec.groups[name].docker.registry_secret:
+    if split_registry(image)[0] or docker.registry_secret:
         fix = f"check that its registry is up, has the image and accepts the login, or {fix}"
-    if job.spec.groups[name].docker.pull == "never":
-        fix = f"load the image on the other hosts, or remove {_key(job, name, 'docker.pull')}"
+    if docker.pull == "never":
+        fix = f"load the image on the other hosts, or remove {_key(job, group_name, 'docker.pull')}"
     return Cause(f"the node that would take over cannot get the image {image}", fix)
 
 
-def of_volumes(after: HostLoss, job: Job, name: str) -> Cause | None:
+def of_volumes(after: HostLoss, job: Job, group_name: str) -> Cause | None:
     """Return why a volume of the group stays on the lost node, or None if none does."""
-    state, group = after.state, job.spec.groups[name]
+    state = after.state
+    group = job.spec.groups[group_name]
+
+    def is_unchanged(volume: Volume) -> bool:
+        return state.storage.data_of(volume.node_id, volume.name).is_unchanged
+
     slots = {
-        one.slot for one in state.volumes.get(job.id, {}).values() if one.node_id == after.lost
+        volume.slot
+        for volume in state.volumes.get(job.id, {}).values()
+        if volume.node_id == after.lost and volume.slot < group.count
     }
-    for slot in sorted(slot for slot in slots if slot < group.count):
-        for volume in local_volumes(state, job, name, group, slot):
-            if volume.node_id == after.lost:
-                # Unchanged files stay only because of other volumes in their set.
-                others = set_or_alone(state, after.lost, volume.name).records
-                cause = min(
-                    (volume, *others),
-                    key=lambda one: state.storage.data_of(one.node_id, one.name).is_unchanged,
-                )
-                return _of_sharing(after, job, name, cause) or _of_volume(after, job, name, cause)
+    for slot in sorted(slots):
+        for volume in local_volumes(state, job, group_name, group, slot):
+            if volume.node_id != after.lost:
+                continue
+            # Unchanged files stay only because of other volumes in their set, so blame those.
+            members = (volume, *set_or_alone(state, after.lost, volume.name).records)
+            blamed = next((member for member in members if not is_unchanged(member)), volume)
+            shared = _of_sharing(after, job, group_name, blamed)
+            return shared or _of_volume(after, job, group_name, blamed)
     return None
 
 
-def _of_sharing(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause | None:
-    """Return the cause for a group that stays only because it shares something with the volume's user."""
+def _of_sharing(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Cause | None:
+    """Return the cause if the group does not use `volume`, but is tied to a group that does.
+
+    Groups are tied to the same node by any other volume that they share.
+    """
     groups = job.spec.groups
-    group, shared = groups[name], shared_by(groups[name])
-    users = [one for one, other in groups.items() if volume.name in volumes_of(other)]
-    users = users or ([volume.group] if volume.job == job.name and volume.group in groups else [])
-    if not shared or not users or name in users:
+    shared = shared_by(groups[group_name])
+    users = [user for user, spec in groups.items() if volume.name in volumes_of(spec)]
+    if not users and volume.job == job.name and volume.group in groups:
+        users = [volume.group]
+    if not shared or not users or group_name in users:
         return None
-    link = next((one for one in shared if one in shared_by(groups[users[0]])), shared[0])
-    partners = [one for one, other in groups.items() if one != name and link in shared_by(other)]
+    shared_by_user = shared_by(groups[users[0]])
+    link = next((candidate for candidate in shared if candidate in shared_by_user), shared[0])
+    partners = [
+        other for other in groups if other != group_name and link in shared_by(groups[other])
+    ]
     cause = _of_volume(after, job, users[0], volume)
     reason = f"it shares volume {link} with {listed(partners, NAMES_SHOWN_MAX)}, and {cause.reason}"
-    if _is_compose(job) and link in copied_volumes(group):
+    if _is_compose(job) and link in copied_volumes(groups[group_name]):
         return Cause(reason, f"add :ro wherever those files are mounted, or {cause.fix}")
     return Cause(reason, cause.fix)
 
 
-def _of_volume(after: HostLoss, job: Job, name: str, volume: Volume) -> Cause:
-    state, home = after.state, after.state.name_of_node(volume.node_id)
-    volume_set, mounts = set_or_alone(state, volume.node_id, volume.name), _key(job, name, "mounts")
-    options = options_of_set(state, volume_set)
+def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Cause:
+    """Return why the volume does not move to another node."""
+    state = after.state
+    home = state.name_of_node(volume.node_id)
+    volume_set = set_or_alone(state, volume.node_id, volume.name)
+    mounts = _key(job, group_name, "mounts")
     if volume_set.names != volume_set.named_volumes:
         reason = f"it needs a host directory on {home}, which cannot have a standby"
         return Cause(reason, f"use named volumes in {mounts}, and give them a standby")
-    if volume.target and not options.standby_ms:
+    if options_of_set(state, volume_set).standby_ms:
+        return _of_standby(after, job, group_name, volume, volume_set)
+    if volume.target:
         reason = f"its data in {volume.target} is in an anonymous volume on {home}"
         return Cause(reason, f"mount a named volume there in {mounts}, and give it a standby")
-    if not options.standby_ms and _is_compose(job) and volume.name.startswith(f"{job.name}."):
+    if _is_compose(job) and volume.name.startswith(f"{job.name}."):
         # A project's path has no entry under `volumes` that could ask for a standby.
         fix = f"use a named volume in {mounts}, and give it a standby"
-        if any(volume.name in copied_volumes(one) for one in job.spec.groups.values()):
+        if any(volume.name in copied_volumes(group) for group in job.spec.groups.values()):
             fix = f"add :ro wherever those files are mounted, or {fix}"
-        return Cause(f"volume {volume.name} is only on {home}", fix)
-    if not options.standby_ms:
+    elif postgres_hint(state, volume.node_id, volume.name):
+        fix = _set_options(job, volume.name, standby="postgres")
+    else:
         fix = _set_options(job, volume.name, standby="1m", max_loss="5m")
-        if postgres_hint(state, volume.node_id, volume.name):
-            fix = _set_options(job, volume.name, standby="postgres")
-        return Cause(f"volume {volume.name} is only on {home}", fix)
-    return _of_standby(after, job, name, volume, volume_set)
+    return Cause(f"volume {volume.name} is only on {home}", fix)
 
 
-def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: VolumeSet) -> Cause:
-    state, subject = after.state, f"volume {volume.name}"
+def _of_standby(
+    after: HostLoss, job: Job, group_name: str, volume: Volume, volume_set: VolumeSet
+) -> Cause:
+    """Return why a volume that asks for a standby does not fail over."""
+    state = after.state
+    subject = f"volume {volume.name}"
     reference = volume_reference(state, volume.node_id, volume.name)
     silent_ms = after.now_ms - after.died_at_ms
-    copy, standby = usable_copy(state, found), state.storage.standby_of(found.node_id, volume.name)
-    match failover_outlook(state, found, after.now_ms, silent_ms).blocker:
+    copy = usable_copy(state, volume_set)
+    standby = state.storage.standby_of(volume_set.node_id, volume.name)
+    match failover_outlook(state, volume_set, after.now_ms, silent_ms).blocker:
         case Blocker.NO_MAX_LOSS:
             fix = _set_options(job, volume.name, max_loss="5m")
             return Cause(f"{subject} fails over only with cube volume failover {reference}", fix)
         case Blocker.NO_COPY if standby is None:
-            return _of_no_standby(after, job, name, subject, found)
+            return _of_no_standby(after, job, group_name, subject, volume_set)
         case Blocker.NO_COPY | Blocker.NOT_IN_SYNC if standby and standby.stream:
             why, fix = stream_cause(after.real, after.real.storage.standby(standby.id) or standby)
             return Cause(f"the standby of {subject} is not in sync: {why}", fix or "cube volume ls")
@@ -278,34 +319,42 @@ def _of_standby(after: HostLoss, job: Job, name: str, volume: Volume, found: Vol
             return Cause(reason, f"cube restart {job.name}")
         case Blocker.TARGET_UNFIT if copy is not None:
             target = state.nodes[copy.node_id]
-            code = move_obstacles(state, found, target, after.now_ms)[0].code
-            lead = f"{subject} cannot fail over to {target.name}"
-            return _of_obstacle(after, job, name, lead, code, target.name)
+            code = move_obstacles(state, volume_set, target, after.now_ms)[0].code
+            problem = f"{subject} cannot fail over to {target.name}"
+            return _of_obstacle(after, job, group_name, problem, code, target.name)
         case Blocker.IMAGE_DIFFERS if standby is not None:
             return Cause(*describe_other_image(state, standby))
         case _:
             return Cause(f"{subject} does not fail over", f"cube volume history {reference}")
 
 
-def _of_no_standby(after: HostLoss, job: Job, name: str, subject: str, found: VolumeSet) -> Cause:
-    state, lead = after.state, f"{subject} has no standby"
-    if limit := standby_limit(state, found):
+def _of_no_standby(
+    after: HostLoss, job: Job, group_name: str, subject: str, volume_set: VolumeSet
+) -> Cause:
+    """Return why no node has been given the standby that the set asks for."""
+    state = after.state
+    problem = f"{subject} has no standby"
+    if limit := standby_limit(state, volume_set):
         key = "x-cube.standby" if _is_compose(job) else "standby"
-        return Cause(f"{lead}: {limit}, which is the limit", f'set {key} to "off" for some volumes')
-    home = state.nodes[found.node_id].facts.advertise
+        return Cause(
+            f"{problem}: {limit}, which is the limit", f'set {key} to "off" for some volumes'
+        )
+    home = state.nodes[volume_set.node_id].facts.advertise
     obstacles = {
-        node.name: move_obstacles(state, found, node, after.now_ms)
+        node.name: move_obstacles(state, volume_set, node, after.now_ms)
         for node in state.nodes.values()
         if node.facts.advertise != home
     }
     if not obstacles:
-        return Cause(f"{lead}: there is no other host", "add a node on another host")
-    best = min(sorted(obstacles), key=lambda node: len(obstacles[node]))
-    if not obstacles[best]:
-        return Cause(f"{lead} yet", "if this persists, see cube volume ls")
-    return _of_obstacle(after, job, name, lead, obstacles[best][0].code, best)
+        return Cause(f"{problem}: there is no other host", "add a node on another host")
+    closest = min(sorted(obstacles), key=lambda node: len(obstacles[node]))
+    if not obstacles[closest]:
+        return Cause(f"{problem} yet", "if this persists, see cube volume ls")
+    return _of_obstacle(after, job, group_name, problem, obstacles[closest][0].code, closest)
 
 
-def _of_obstacle(after: HostLoss, job: Job, name: str, lead: str, code: str, node: str) -> Cause:
+def _of_obstacle(
+    after: HostLoss, job: Job, group_name: str, problem: str, code: str, node: str
+) -> Cause:
     why = filters.describe_obstacle(Obstacle(code), node)
-    return Cause(f"{lead}: {why}", _fix_for(after, job, name, code, node))
+    return Cause(f"{problem}: {why}", _fix_for(after, job, group_name, code, node))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
+
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
@@ -46,6 +48,17 @@ RETRIES_FOR_MS = 300_000
 GroupKey = tuple[JobId, str]
 
 
+class MissingImage(msgspec.Struct, frozen=True):
+    image: str
+
+
+class MissingPath(msgspec.Struct, frozen=True):
+    path: str  # on the host
+
+
+Lack = MissingImage | MissingPath
+
+
 class HostLoss(Simulation):
     """A simulation in which a node may die, and nodes reject tasks whose image or path they lack.
 
@@ -66,7 +79,7 @@ class HostLoss(Simulation):
         self.serving: dict[JobId, set[str]] = {}
         self.interrupted: set[GroupKey] = set()
         self.back_at_ms: dict[GroupKey, int] = {}
-        self.lacking: dict[GroupKey, str] = {}
+        self.lacking: dict[GroupKey, Lack] = {}
         self.is_braked = False
 
     def settle(self) -> None:
@@ -176,11 +189,11 @@ class HostLoss(Simulation):
 
     # Images and host paths
 
-    def lacks(self, node_id: NodeId, job: Job, name: str, group: GroupSpec) -> str:
-        """Return an image or host path without which the node cannot run the group, or ""."""
+    def lacks(self, node_id: NodeId, job: Job, name: str, group: GroupSpec) -> Lack | None:
+        """Return an image or host path without which the node cannot run the group, if any."""
         absent = self.surroundings.absent
         if not (here := absent.get(node_id)):
-            return ""
+            return None
         ran_on = {
             task.node_id
             for task in self.real.tasks_under(self.real.jobs.get(job.volumes_id, job))
@@ -192,20 +205,21 @@ class HostLoss(Simulation):
         is_known = bool(ran_on or digest_in(image)) or group.docker.pull == "never"
         is_in_cluster = is_pulled_from_cluster(self.state, job, group)
         if image in here and (is_stranded or (is_known and not is_in_cluster)):
-            return image
+            return MissingImage(image)
         # An agent may not see the engine's files, and then misses a path where a task is using it.
-        unseen = set[str]().union(*(absent.get(one, ()) for one in ran_on))
-        return next((path for path in host_paths(group) if path in here - unseen), "")
+        unseen = set[str]().union(*(absent.get(other, ()) for other in ran_on))
+        missing = here - unseen
+        return next((MissingPath(path) for path in host_paths(group) if path in missing), None)
 
     def _report(self, task: Task) -> c.TaskReport | None:
         job, group = self.state.jobs[task.job_id], self.state.group_of(task)
         is_new = task.live and task.state is TaskState.SCHEDULED
-        lacked = self.lacks(task.node_id, job, task.group, group) if is_new and group else ""
+        lack = self.lacks(task.node_id, job, task.group, group) if is_new and group else None
         # A failover has checked the image already.
-        if lacked.startswith("/") or (lacked and not self._has_failed_over(task)):
-            self.lacking[job.id, task.group] = lacked
+        if lack and (isinstance(lack, MissingPath) or not self._has_failed_over(task)):
+            self.lacking[job.id, task.group] = lack
             code = IMAGE_ABSENT if group and group.docker.pull == "never" else "image_missing"
-            code = "mount_missing" if lacked.startswith("/") else code
+            code = "mount_missing" if isinstance(lack, MissingPath) else code
             return c.TaskReport(
                 task.id, task.attempt, TaskState.REJECTED, reason=code, released=True
             )
@@ -254,17 +268,17 @@ class HostLoss(Simulation):
         if standby is None or not (standby.copy or standby.missing_image):
             return False  # its copy is only planned, and the images will come with it
         reported = standby.missing_image if standby.target == target else ""
-        found = {
-            (job.id, name): image_of(job, group)
+        missing = {
+            (job.id, name): MissingImage(image_of(job, group))
             for job, name, group in slots_in_use(self.state, volume_set)
             if group.image
             and (
                 group.image == reported
-                or self.lacks(target, job, name, group) == image_of(job, group)
+                or isinstance(self.lacks(target, job, name, group), MissingImage)
             )
         }
-        self.lacking |= found
-        return bool(found)
+        self.lacking.update(missing)
+        return bool(missing)
 
     def _next_wake_ms(self, job_ids: list[JobId]) -> int | None:
         """Return when a lease or a delay ends, or a failover is due. Rollouts no longer matter."""
