@@ -31,7 +31,6 @@ from cube.model.diagnostics.volume_standbys import (
     remaining_names,
     watched_sets,
 )
-from cube.model.diagnostics.wording import reworded
 from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType, Overlap
@@ -221,7 +220,7 @@ def _of_nodes(
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             yield Finding(FindingCode.NODE_DOWN, node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
-            why = reworded(node.status_reason) if node.is_braked else ""
+            why = node.status_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
             is_benign = is_new or is_restarting(node, now_ms) or node.status_reason == ANSWERING
             yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_benign)
@@ -316,7 +315,7 @@ def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
     runs, decided = job.cron.runs, (RunStatus.COMPLETED, RunStatus.FAILED)
     last = next((run for run in reversed(runs) if run.status in decided), None)
     if last is not None and last.status is RunStatus.FAILED:
-        yield Finding(FindingCode.RUN_FAILED, job.name, "", last.run, reworded(last.message))
+        yield Finding(FindingCode.RUN_FAILED, job.name, "", last.run, last.message)
     took = (r.finished_at_ms - r.started_at_ms for r in runs if r.status is RunStatus.COMPLETED)
     limit_ms = max(STUCK_MS_MIN, STUCK_FACTOR * max(took, default=0))
     ended = [run for run in runs if run.finished_at_ms and run.run][-REPLACED_RUNS_MIN:]
@@ -342,7 +341,7 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
     for one in job.deployments:
         has_failed = one.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
         if has_failed and one.version in (newest.version, newest.rolls_back):
-            why = reworded(one.message)
+            why = one.message
             yield Finding(FindingCode.ROLLOUT_FAILED, job.name, "", one.version, why)
     if newest.resumes:
         yield Finding(FindingCode.ROLLOUT_PAUSED, job.name, "", newest.version, newest.message)
@@ -409,7 +408,7 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         if not (names := remaining_names(one)):
             continue  # a new volume may have taken the name
         how = " automatically" if one.is_automatic else ""
-        loss = reworded(describe_loss(one))
+        loss = describe_loss(one)
         why = f"it moved{how} from {one.source_name} to {one.target_name}; {loss}"
         finding = Finding(FindingCode.FAILED_OVER, names[0], one.id, int(one.is_lossless), why)
         is_recent = now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS

@@ -13,7 +13,6 @@ from urllib.parse import quote, unquote
 import msgspec
 from aiohttp import web
 
-from cube.model.diagnostics.wording import reworded
 from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.parsing.tree_reader import closest_name
@@ -216,7 +215,7 @@ def refused(rejected: Rejected) -> Problem:
         return Problem(
             "internal", "the command failed because of a bug in Cube; nothing was changed"
         )
-    return Problem(code, reworded(rejected.message))
+    return Problem(code, rejected.message)
 
 
 def job_problem(error: BadConfig, code: str = "invalid_job") -> Problem:

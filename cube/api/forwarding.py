@@ -33,7 +33,6 @@ from cube.api.slots import Unplaced
 from cube.api.tracing import REQUEST
 from cube.model.cluster import Node
 from cube.model.commands import KeepTokenKey
-from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.security.trust import ApiToken
@@ -54,7 +53,7 @@ def find_live_task(call: Call, name: str) -> Task:
             hint=f"cube why {row.job.name}",
         )
     if row.ended:
-        why = f": {reworded(row.message)}" if row.message else ""
+        why = f": {row.message}" if row.message else ""
         raise Problem(
             "refused",
             f"{row.name} is not running ({row.state.value}){why}",

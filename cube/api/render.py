@@ -20,7 +20,6 @@ from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
-from cube.model.diagnostics.wording import reworded
 from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.published_records import is_published
 from cube.model.resources import NOTHING, Resources
@@ -119,7 +118,7 @@ def _run_view(run: Run) -> RunView:
         count=run.count,
         completed=run.completed,
         failed=run.failed,
-        message=reworded(run.message),
+        message=run.message,
     )
 
 
@@ -211,7 +210,7 @@ def node_view(
         http_address=node.facts.http_address,
         public=node.facts.public_host,
         status=node.status.value,
-        status_reason=restarting(until_ms, now_ms) if until_ms else reworded(node.display_reason),
+        status_reason=restarting(until_ms, now_ms) if until_ms else node.display_reason,
         back_within=max(0, until_ms - now_ms) / 1000 if until_ms else None,
         engine_down_at=rfc3339(node.engine_down_at_ms) if node.engine_down_at_ms else None,
         eligible=node.eligible,

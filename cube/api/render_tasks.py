@@ -13,7 +13,6 @@ from cube.model.closed_ports import PORT_CLOSED
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.memory import describe_oom_kills
-from cube.model.diagnostics.wording import reworded
 from cube.model.exposure import public_ports_of
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
@@ -93,7 +92,7 @@ def task_view(
 
 
 def _message(task: Task, group: GroupSpec | None) -> str:
-    message = reworded(task.shown_message)
+    message = task.shown_message
     if not task.oom_kills or task.state is not TaskState.RUNNING:
         return message
     kills = describe_oom_kills(task.oom_kills, 0 if group is None else group.memory_max_bytes)
@@ -118,7 +117,7 @@ def _history(entry: HistoryEntry) -> HistoryView:
         entry.state.value,
         rfc3339(entry.at_ms),
         entry.reason,
-        reworded(entry.message),
+        entry.message,
         entry.attempt,
     )
 

@@ -18,7 +18,6 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.diagnostics.wording import reworded
 from cube.model.findings import Finding, FindingCode
 from cube.model.ids import JobId, NodeId, task_name
 from cube.model.job import GroupSpec, JobType
@@ -195,7 +194,7 @@ class JobGaps:
             return None  # a version that failed here has been rolled back
         if _keeps_failing(job, tasks, self._now_ms):
             causes = (one for task in reversed(tasks) for one in failures_of(task))
-            why = next((reworded(cause.message) for cause in causes), "")
+            why = next((cause.message for cause in causes), "")
             # A cron job's run is reported once it has failed.
             return None if job.parent else (FindingCode.TASKS_FAILING, why)
         if any(task.serving for task in tasks):
@@ -203,7 +202,7 @@ class JobGaps:
         is_between_runs = newest.live and newest.state is not TaskState.RUNNING
         if is_between_runs and newest.reason == TaskReason.CLEAN_EXIT:
             return None
-        message = reworded(newest.shown_message)
+        message = newest.shown_message
         if newest.live and _is_unhealthy(job, newest):
             return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
         where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"

@@ -42,6 +42,7 @@ from cube.model.network.site_reports import SiteReport
 from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.parsing.addresses import with_host
+from cube.model.prose import Prose
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
@@ -168,7 +169,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # The leader sets the status. apply() also sets it when a node that is marked as down reports a
     # running task.
     status: NodeStatus = NodeStatus.READY
-    status_reason: str = ""
+    status_reason: Prose = ""
     status_at_ms: int = 0
     eligible: bool = True  # False if an operator has cordoned the node
     drain_deadline_ms: int | None = None  # set by an operator; None unless the node is draining
@@ -258,7 +259,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     stable: bool = False
     generation: int = 0
     uses: dict[str, int] = {}
-    reason: str = ""
+    reason: Prose = ""
     digests: dict[str, str] = {}  # image digests, which apply() records
     format: str = ""  # source format of the spec, such as "compose"
     origin: str = ""

@@ -11,6 +11,7 @@ import enum
 import msgspec
 
 from cube.model.ids import JobId
+from cube.model.prose import Prose
 
 # number of finished runs that are retained, along with their task records and output
 RUNS_KEPT = 10
@@ -50,7 +51,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 1
     completed: int = 0  # number of completed tasks, counted when the run finishes
     failed: int = 0
-    message: str = ""
+    message: Prose = ""
 
     @property
     def active(self) -> bool:

@@ -16,6 +16,7 @@ import enum
 
 import msgspec
 
+from cube.model.prose import Prose
 from cube.model.units import whole_number
 
 # number of deployments retained per job, which equals the number of versions retained
@@ -56,11 +57,11 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     rolls_back: int = 0
     promoted: bool = False
     status: DeploymentStatus = DeploymentStatus.RUNNING
-    message: str = ""
+    message: Prose = ""
     created_at_ms: int = 0
     status_at_ms: int = 0
     clock_at_ms: int = 0
-    cause: str = ""
+    cause: Prose = ""
     resumes: bool = False
 
     @property

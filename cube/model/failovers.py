@@ -156,10 +156,16 @@ def _exceeded_share(state: ClusterState, volume_set: VolumeSet) -> str:
     running = filter(None, (set_of(state, one.source, one.names[0]) for one in requests))
     own = sum(not owners.isdisjoint(owners_of_set(state, one)) for one in running)
     if own >= OWNER_ACTIVE_FAILOVERS_MAX:
-        return f"{OWNER_ACTIVE_FAILOVERS_MAX} failovers of its job or application are running"
+        return (
+            "too many failovers of its job or application are running (the limit is "
+            f"{OWNER_ACTIVE_FAILOVERS_MAX})"
+        )
     by_app = _diverged_by_app(storage.set_aside, state.apps)
     if sum(by_app[owner] for owner in owners) + len(volume_set.names) > APP_SET_ASIDE_MAX:
-        return f"its application's failovers may set aside {APP_SET_ASIDE_MAX} volumes; remove some"
+        return (
+            f"its application has reached the limit of {APP_SET_ASIDE_MAX} volumes set aside by "
+            "failovers; remove some of them"
+        )
     return ""
 
 

@@ -84,4 +84,7 @@ def removal_blocker(
     if not left_ms:
         return ""
     within = format_duration(max(left_ms.values()))
-    return f"{min(left_ms)} may still run on {node.name}, where it stops by itself within {within}"
+    return (
+        f"{min(left_ms)} may still be running on {node.name}; it will stop automatically within "
+        f"{within}"
+    )

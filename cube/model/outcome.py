@@ -10,6 +10,7 @@ import enum
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.prose import Prose
 from cube.model.storage.stored_values import StoredKind
 
 
@@ -29,7 +30,7 @@ class RejectReason(enum.StrEnum):
 
 class Rejected(msgspec.Struct, frozen=True, tag="rejected"):
     reason: RejectReason
-    message: str
+    message: Prose
 
 
 class Done(msgspec.Struct, frozen=True, tag="done"):

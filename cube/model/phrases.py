@@ -42,7 +42,7 @@ IMAGE_CHECK_FAILED = check_failed(IMAGE_CHECK, "")
 
 def version_is_back(version: int) -> str:
     """Return the suffix that a failed deployment's message gets when its rollback has succeeded."""
-    return f"; version {version} is back"
+    return f"; rolled back to v{version}"
 
 
 def listing_hint(collection: str) -> str:

@@ -8,6 +8,7 @@ from cube.model.closed_ports import ClosedPort
 from cube.model.ids import JobId, NodeId, TaskId, task_name
 from cube.model.job import Protocol
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState
+from cube.model.prose import Prose
 from cube.model.reasons import (
     GIVE_UPS,
     PREEMPTED,
@@ -41,7 +42,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
     at_ms: int
     attempt: int
     reason: str = ""
-    message: str = ""
+    message: Prose = ""
 
 
 PULLING = "pulling"  # the code of a pull without a result, in NextImage and in `cube why`
@@ -57,7 +58,7 @@ class NextImage(msgspec.Struct, frozen=True, gc=False):
     version: int
     at_ms: int
     code: str = ""
-    message: str = ""
+    message: Prose = ""
     node_id: NodeId = NodeId("")
     group: str = ""
     tried: tuple[NodeId, ...] = ()
@@ -120,7 +121,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # resets the count to 0 after a while (see cube.worker.core.kills).
     oom_kills: int = 0
     reason: str = ""  # short reason code reported by the node
-    message: str = ""  # readable explanation reported by the node
+    message: Prose = ""  # readable explanation reported by the node
     started_at_ms: int = 0  # start of the current attempt; 0 if not started
     finished_at_ms: int = 0  # when the task finished, or 0 if it has not finished
     state_at_ms: int = 0  # when the task entered its current state

@@ -22,7 +22,6 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RunEnd, RunStep
 from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RunStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.wording import reworded
 from cube.model.ids import JobId
 from cube.model.job import CronSpec, Overlap
 from cube.model.lifecycle import TaskState
@@ -206,7 +205,7 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
         reasons.append(
             Reason(
                 "run_failed",
-                f"run {last.run} failed {ago} ago: {reworded(last.message) or 'no task ran'}",
+                f"run {last.run} failed {ago} ago: {last.message or 'no task ran'}",
             )
         )
     latest_run = cron.runs[-1] if cron.runs else None
@@ -219,7 +218,7 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
         reasons.append(
             Reason(
                 f"run_{latest_run.status}",
-                f"{subject} {latest_run.status}: {reworded(latest_run.message)}",
+                f"{subject} {latest_run.status}: {latest_run.message}",
             )
         )
     return Explanation(job.name, groups[0], (), ExplanationKind.WAITING, summary, tuple(reasons))

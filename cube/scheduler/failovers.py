@@ -12,7 +12,6 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.wording import reworded
 from cube.model.failovers import (
     given_up_at_ms,
     is_gone,
@@ -123,7 +122,7 @@ def failover_outlook(
     if not is_down:
         return Outlook(Blocker.NODE_UP)
     if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
-        return Outlook(Blocker.REFUSED, reworded(rejection.message))
+        return Outlook(Blocker.REFUSED, rejection.message)
     return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
 
 

@@ -18,7 +18,6 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.diagnostics.explain import Obstacle, Reason
-from cube.model.diagnostics.wording import reworded
 from cube.model.ids import NodeId
 from cube.model.images.platforms import mismatch
 from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
@@ -100,7 +99,7 @@ def status(context: Context, node: Node) -> Reason | None:
     if node.restarting_until_ms:
         description = restarting(node.restarting_until_ms, context.now_ms)
         return Reason(Obstacle.NOT_READY, f"node is {description}", "ready", "restarting")
-    why = f" ({reworded(node.display_reason)})" if node.status_reason else ""
+    why = f" ({node.display_reason})" if node.status_reason else ""
     return Reason(
         Obstacle.NOT_READY, f"node is {node.status.value}{why}", "ready", node.status.value
     )

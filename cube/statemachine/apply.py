@@ -112,7 +112,7 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         passed = msgspec.structs.replace(state, index=entry.index, term=entry.term, now_ms=now_ms)
         if remembered.digest != command.digest:
             refusal = Rejected(
-                RejectReason.KEY_REUSED, "this idempotency key was used with another request"
+                RejectReason.KEY_REUSED, "idempotency key already used for another request"
             )
             return Step(passed, refusal, (), entry.index)
         return Step(passed, remembered.outcome, (), remembered.index)
@@ -310,15 +310,17 @@ def _check_specs_size(draft: Draft) -> Rejected | None:
         return None
     return Rejected(
         RejectReason.LIMIT,
-        f"the specs of all jobs and their versions have {format_size(current_bytes)}, and would have "
-        f"{format_size(draft.specs_bytes)}; {format_size(limit)} is the limit: remove jobs that are not "
-        "needed, or make their specs smaller",
+        f"the total size of all job specs would grow from {format_size(current_bytes)} to "
+        f"{format_size(draft.specs_bytes)}, but the limit is {format_size(limit)}; remove unused "
+        "jobs, or make their specs smaller",
     )
 
 
 def _init(draft: Draft, body: c.InitCluster) -> Outcome:
     if draft.cluster_id:
-        return Rejected(RejectReason.REFUSED, f"this is cluster {draft.cluster_name} already")
+        return Rejected(
+            RejectReason.REFUSED, f"cluster {draft.cluster_name} is already initialized"
+        )
     draft.cluster_id = body.cluster_id
     draft.cluster_name = body.name
     draft.settings = body.settings
@@ -338,7 +340,7 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
         return Done(changed=False)
     known = draft.settings.network.range
     if known and settings.network.range != known:
-        return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
+        return Rejected(RejectReason.REFUSED, f"the network range is {known} and cannot be changed")
     if refusal := standby_options.setting_refusal(draft.base, settings.volumes.standby_ms):
         return refusal
     if refusal := sites.dashboard_refusal(draft, settings.ingress.dashboard_site):

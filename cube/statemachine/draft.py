@@ -126,11 +126,13 @@ class Draft:
         if kind == "registered":
             message = self._joined_with(node.id)
         elif kind == "drain":
-            message = "its tasks move to other nodes" if is_draining else "ended"
+            message = "moving its tasks to other nodes" if is_draining else "ended"
         elif kind == "dns":
             message = "being removed from DNS" if node.dns_until_ms else "added back to DNS"
         elif kind == "eligibility":
-            message = "takes new tasks again" if node.eligible else "takes no new tasks"
+            message = (
+                "is accepting new tasks again" if node.eligible else "is not accepting new tasks"
+            )
         self.events.append(
             NodeEvent(
                 node_id=node.id,

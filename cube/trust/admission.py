@@ -11,7 +11,6 @@ from typing import Protocol
 
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, UseJoinToken
-from cube.model.diagnostics.wording import reworded
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.outcome import Rejected, RejectReason
@@ -107,7 +106,7 @@ class Admission:
                 return _wrong_secret(f"the join token is invalid or has expired; {_NEW_TOKEN_HINT}")
             self._wrong_secrets.note(host, now_ms, -1)
         refusal = token.refusal(node_id, self._cluster.state().now_ms)
-        return _wrong_secret(f"{reworded(refusal)}; {_NEW_TOKEN_HINT}") if refusal else None
+        return _wrong_secret(f"{refusal}; {_NEW_TOKEN_HINT}") if refusal else None
 
     async def count(self, hash_: bytes, node_id: NodeId) -> EnrolRefusal | None:
         """Record a use of the token in the log. Return None on success, or a rejection on failure."""
@@ -124,7 +123,7 @@ class Admission:
         if not isinstance(outcome, Rejected):
             return None
         if outcome.reason in (RejectReason.REFUSED, RejectReason.NOT_FOUND):
-            return _wrong_secret(f"{reworded(outcome.message)}; {_NEW_TOKEN_HINT}")
+            return _wrong_secret(f"{outcome.message}; {_NEW_TOKEN_HINT}")
         return EnrolRefusal(RefusalCode.NOT_READY, outcome.message)
 
     def _find(self, secret: bytes) -> JoinTokenRecord | None:

@@ -112,7 +112,7 @@ class World:
     def store(self, body: c.StoreVersion, value: bytes) -> None:
         outcome = self.commit(body)
         if isinstance(outcome, Rejected):
-            assert "sealed with a cluster key" in outcome.message
+            assert "the cluster key has just been replaced" in outcome.message
             return
         before, changes = self.secrets.get(body.name, (b"", 0))
         self.secrets[body.name] = (value, changes + (value != before))

@@ -12,7 +12,6 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_round_failure, volumes_named
-from cube.model.diagnostics.wording import reworded
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
@@ -357,9 +356,9 @@ def describe_loss(failover: Failover) -> str:
         span = f"between {since} and {format_time(failover.stopped_by_ms)}"
         return f"writes {span} were abandoned; {source} may still have them"
     return (
-        f"writes after {since} were abandoned; the last contact was by "
-        f"{format_time(failover.last_seen_ms)}, but no lease is known to have stopped the old "
-        f"tasks, so they may have written for longer; {source} may still have them"
+        f"writes after {since} were abandoned, but {source} may still have them; contact was lost "
+        f"by {format_time(failover.last_seen_ms)}, and the old tasks may have kept writing after "
+        "that"
     )
 
 
@@ -368,5 +367,5 @@ def describe_failover(failover: Failover) -> str:
     how = " automatically" if failover.is_automatic else ""
     return (
         f"{volumes_named(failover.names)} failed over{how} from {failover.source_name} to "
-        f"{failover.target_name}: {reworded(describe_loss(failover))}"
+        f"{failover.target_name}: {describe_loss(failover)}"
     )

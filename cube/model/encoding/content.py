@@ -2,7 +2,7 @@
 
 Fields are identified by name, and fields with their default value are omitted. Adding an unused
 field in a new release therefore changes neither the digests nor the sizes on which apply() bases
-its decisions.
+its decisions. Fields of type Prose are omitted too, so that any release can reword a message.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cube.model.encoding import codec
+from cube.model.prose import Prose
 
 _PLAIN = frozenset((str, int, bool, bytes, float, type(None)))
 
@@ -36,7 +37,7 @@ def default_of(field: msgspec.structs.FieldInfo) -> object:
 
 @functools.cache
 def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
-    fields = msgspec.structs.fields(kind)
+    fields = [field for field in msgspec.structs.fields(kind) if field.type != Prose]
     names = tuple(field.name for field in fields)
     # Add dummy attribute names, because attrgetter does not return a tuple when given a single
     # name.
@@ -50,7 +51,7 @@ def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
 
 
 def content(value: Any) -> object:
-    """Convert a value to maps, lists and scalars, omitting fields that have their default value."""
+    """Convert a value to maps, lists and scalars, omitting prose and default values."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, msgspec.Struct):

@@ -9,6 +9,8 @@ import enum
 
 import msgspec
 
+from cube.model.prose import Prose
+
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 OFF = "off"
 # Names of internal secrets, which no job can reference.
@@ -54,7 +56,7 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     stage: CertificateStage
-    message: str = ""  # why the order is waiting or has failed
+    message: Prose = ""  # why the order is waiting or has failed
     since_ms: int = 0  # when the current stage began
     failures: int = 0  # consecutive failed orders
     retry_at_ms: int = 0

@@ -151,7 +151,7 @@ def name_error(name: str, action: AppAction) -> str:
     allowed = sorted({*ALLOW_WORDS, *PROCESS_ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
     is_account = value.startswith(AS_USER) and value != AS_USER
     if kind == NameKind.ALLOW and value not in allowed and not is_account:
-        return f"allow takes one of {', '.join(allowed)}, or {AS_USER}ACCOUNT"
+        return f"allow must be one of {', '.join(allowed)}, or {AS_USER}ACCOUNT"
     if kind == NameKind.PORT and name != ANY_PORTS and not _is_port(value):
         return "write port=8080 or port=8080/udp, with a number up to 65535"
     if kind == NameKind.SITE and not _SITE.fullmatch(value):

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from cube.model.ids import NodeId
+from cube.model.prose import Prose
 
 # maximum number of join tokens per cluster; by default, a token is valid for one hour and admits
 # one host
@@ -21,7 +22,7 @@ JOIN_LIFETIME_MS = 3_600_000  # default token lifetime; long enough to set up th
 ARRIVAL_MS = 300_000  # a node normally registers within seconds of its enrolment
 
 # description of a permanent token
-PERMANENT = "of [cluster] secret_file, or made by an older version"
+PERMANENT = "from [cluster] secret_file, or created by an older version"
 
 
 class Enrolled(msgspec.Struct, frozen=True):
@@ -44,7 +45,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     uses: int | None = None  # number of nodes that may join; None means unlimited
     used_by: tuple[NodeId, ...] = ()  # nodes that used the token, oldest first
     made_by: str = ""  # actor that created the token
-    description: str = ""
+    description: Prose = ""
     awaited: tuple[Enrolled, ...] = ()  # oldest first, and at most JOIN_USES_MAX
 
     def __repr__(self) -> str:
@@ -69,7 +70,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
             return "this join token has expired"
         if self.is_used_up and node_id not in self.used_by:
             count = "another node" if self.uses == 1 else f"{self.uses} nodes"
-            return f"this join token was used by {count} already"
+            return f"this join token has already been used by {count}"
         return ""
 
 

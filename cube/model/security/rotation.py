@@ -13,6 +13,8 @@ import hashlib
 
 import msgspec
 
+from cube.model.prose import Prose
+
 CA_ID_CHARS = 16
 ENVELOPE_VERSION = 2  # version 1 has no key id; see sealed_with()
 KEY_ID_BYTES = 4
@@ -56,7 +58,7 @@ class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
     cluster_key_id: str
     begun_at_ms: int = 0
     actor: str = ""
-    reason: str = ""
+    reason: Prose = ""
     compromised: bool = (
         False  # the old key was stolen, so site certificates are replaced afterwards
     )

@@ -15,6 +15,7 @@ import re
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId
+from cube.model.prose import Prose
 from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
 from cube.model.security.rotation import CaRotation, RotationPhase
 
@@ -79,7 +80,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     role: TokenRole
     created_at_ms: int = 0
     expires_at_ms: int | None = None
-    description: str = ""
+    description: Prose = ""
     key: bytes = b""
     app: str = ""  # the application that the token is restricted to (see cube.model.security.apps)
     made_by: str = ""  # actor that created the token, if it is known

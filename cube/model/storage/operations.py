@@ -14,6 +14,7 @@ import re
 import msgspec
 
 from cube.model.ids import NodeId
+from cube.model.prose import Prose
 
 COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAME.cube-ID
 # A copy id that begins with this is the whole name of a Docker volume that Cube has adopted.
@@ -133,7 +134,7 @@ class FailureCode(enum.StrEnum):
 
 class VolumeFailure(msgspec.Struct, frozen=True):
     code: FailureCode
-    detail: str = ""
+    detail: Prose = ""
 
 
 class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):

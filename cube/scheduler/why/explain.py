@@ -17,7 +17,6 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.wording import reworded
 from cube.model.job import JobType
 from cube.model.phrases import TASK_FAILED, version_is_back
 from cube.model.reasons import cause_in
@@ -140,7 +139,7 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
         min(job.spec.groups),
         (),
         ExplanationKind.ROLLED_BACK,
-        f"v{failed.version} failed {ago} ago and {done}: {reworded(cause)}",
+        f"v{failed.version} failed {ago} ago and {done}: {cause}",
         suggestions=_version_hints(job, failed.version, tasks),
         since_ms=newest.created_at_ms,
     )

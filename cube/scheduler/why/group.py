@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
-from cube.model.diagnostics.wording import reworded
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
@@ -100,9 +99,7 @@ class GroupView:
         reasons: list[Reason] = []
         for task in tasks:
             if task.state is TaskState.LOST:
-                reasons.append(
-                    Reason(task.reason or "lost", reworded(task.message) or "its node is down")
-                )
+                reasons.append(Reason(task.reason or "lost", task.message or "its node is down"))
             elif task.state in FAILED_STATES:
                 reasons.extend(failures_of(task))
         return list(dict.fromkeys(reasons))[:FAILURES_MAX]

@@ -9,7 +9,6 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.memory import describe_oom_kills
-from cube.model.diagnostics.wording import reworded
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
@@ -232,7 +231,7 @@ def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     runs = "runs" if len(held) == 1 else "run"
     name = "" if deployment is None else deployment_id(view.job.name, deployment.version)
     if deployment is not None and deployment.holds:
-        message = f": {reworded(deployment.message)}" if deployment.message else ""
+        message = f": {deployment.message}" if deployment.message else ""
         hints = [f"cube deployment fail {name}"]
         if deployment.status is DeploymentStatus.PAUSED and not deployment.resumes:
             hints.insert(0, f"cube deployment resume {name}")

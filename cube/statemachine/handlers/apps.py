@@ -69,7 +69,9 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
         return None
     names = _changed_names(draft, body, token.app) if token.role is TokenRole.DEPLOYER else None
     if names is None:
-        return _forbidden(f"this token of application {token.app} may not make this change")
+        return _forbidden(
+            f"this token is limited to application {token.app} and cannot make this change"
+        )
     owned = draft.apps.get(token.app, App()).owned
     wanted = [name for name in names if name not in owned]
     is_creating = isinstance(body, c.SubmitJob | c.StoreVersion | c.PushImage)
@@ -367,9 +369,11 @@ def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False)
 
 def _put(draft: Draft, app: str, record: App) -> Rejected | None:
     if not is_app(app):
-        return Rejected(RejectReason.INVALID, f"the name of an application has {APP_ACCEPTED}")
+        return Rejected(RejectReason.INVALID, f"invalid application name; use {APP_ACCEPTED}")
     if app not in draft.apps and len(draft.apps) >= APPS_MAX:
-        return Rejected(RejectReason.LIMIT, f"the cluster has {APPS_MAX} applications, its limit")
+        return Rejected(
+            RejectReason.LIMIT, f"the cluster has reached the limit of {APPS_MAX} applications"
+        )
     if max(len(record.owned), len(record.granted)) > NAMES_PER_APP_MAX:
         return Rejected(
             RejectReason.LIMIT,
@@ -410,8 +414,9 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     present, given = set(getattr(before, field)), set(body.names)
     is_adding = body.action in (AppAction.ASSIGN, AppAction.GRANT)
     if not is_adding and (absent := sorted(given - present)):
+        relation = "owned by" if field == "owned" else "granted to"
         return Rejected(
-            RejectReason.NOT_FOUND, f"{absent[0]} is not among the names {field} in {body.app}"
+            RejectReason.NOT_FOUND, f"{absent[0]} is not {relation} application {body.app}"
         )
     names = tuple(sorted(present | given if is_adding else present - given))
     claimed = tuple(name for name in before.claimed if field != "owned" or name not in given)

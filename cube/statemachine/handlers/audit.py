@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState
 from cube.model.commands import Command
-from cube.model.diagnostics.wording import reworded
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId, TaskId
 from cube.model.outcome import Outcome, Rejected
@@ -30,7 +29,7 @@ def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Ite
         verdict, reason = note.outcome, note.reason
         if not verdict:
             verdict = REFUSED if isinstance(outcome, Rejected) else DONE
-            reason = reworded(outcome.message) if isinstance(outcome, Rejected) else ""
+            reason = outcome.message if isinstance(outcome, Rejected) else ""
         actor = note.actor or command.actor
         token = state.trust.tokens.get(actor.removeprefix("token:"))
         role, description = ("", "") if token is None else (token.role.value, token.description)
@@ -58,7 +57,7 @@ def _name_of(state: ClusterState, target: str) -> str:
 
 
 def _format_message(note: AuditNote, reason: str, actor: str) -> str:
-    more = f"{plural(note.more, 'more write')} only counted" if note.more else ""
+    more = f"{plural(note.more, 'more write')} not logged individually" if note.more else ""
     if not note.action:
         return f"{more}, by {actor}"
     origin = f" from {note.remote}" if note.remote else ""

@@ -23,7 +23,10 @@ _LIMITS = (ScaleReason.AT_MAX, ScaleReason.REVOKED)
 def autoscale(draft: Draft, body: c.AutoscaleGroup) -> Outcome:
     """Record the decision and set the count, unless the job has changed since it was made."""
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     job, name = draft.job(body.job_id), body.group
     decision = replace(body.decision, at_ms=draft.now_ms)
     group = None if job is None or job.stopped else job.spec.groups.get(name)

@@ -32,7 +32,10 @@ def change(
     draft: Draft, body: c.AdvanceCertificate | c.NoteTxtRecords | c.ForgetCertificates
 ) -> Outcome:
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     if isinstance(body, c.ForgetCertificates):
         return _forget(draft, body.names)
     if isinstance(body, c.NoteTxtRecords):
@@ -81,12 +84,18 @@ def _validate(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
         return Rejected(RejectReason.INVALID, "not a host name")
     secret = draft.stored(_key(f"{CERT}{name}"))
     if secret is not None and secret.is_user_provided:
-        return Rejected(RejectReason.CONFLICT, f"secret {CERT}{name} was set by a user, and stays")
+        return Rejected(
+            RejectReason.CONFLICT,
+            f"secret {CERT}{name} was set by a user and will not be overwritten",
+        )
     known = draft.certificates.get(name)
     if known is not None and known.thefts != body.certificate.thefts:
         return Rejected(RejectReason.CONFLICT, "the keys of this order may have been stolen")
     if name not in draft.certificates and len(draft.certificates) >= CERTIFICATES_MAX:
-        return Rejected(RejectReason.LIMIT, f"{CERTIFICATES_MAX} certificates are the limit")
+        return Rejected(
+            RejectReason.LIMIT,
+            f"the cluster has reached the limit of {CERTIFICATES_MAX} certificates",
+        )
     own = (ACCOUNT, ORDER, f"{CERT}{name}")
     if any([entry.name not in own for entry in body.secrets]):
         return Rejected(RejectReason.INVALID, "not a secret of this certificate")

@@ -35,8 +35,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         if walk.is_too_long:
             return Rejected(
                 RejectReason.LIMIT,
-                f"the groups of {spec.name} would wait for more than {DEPENDENCIES_MAX} others "
-                "through depends_on",
+                f"the groups of {spec.name} would depend on more than {DEPENDENCIES_MAX} other "
+                "groups (depends_on)",
             )
         if cycle:
             ends = [*cycle[:-1][: PATH_SHOWN_MAX - 1], cycle[-1]]
@@ -44,7 +44,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
             if len(cycle) > PATH_SHOWN_MAX:
                 shown.insert(-1, "…")
             path = " → ".join(shown)
-            return Rejected(RejectReason.REFUSED, f"depends_on would be a cycle: {path}")
+            return Rejected(RejectReason.REFUSED, f"depends_on would create a cycle: {path}")
     return None
 
 

@@ -152,7 +152,7 @@ def begin(
     """
     if job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
         return job
-    job = close(draft, job, f"superseded by version {job.version}")
+    job = close(draft, job, f"replaced by v{job.version}")
     deployment = Deployment(
         version=job.version,
         from_version=from_version,
@@ -277,7 +277,7 @@ def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
     wanted = msgspec.structs.replace(
         entry,
         format=job.versions[-1].format,
-        actor=f"rollback of version {deployment.version}",
+        actor=f"rollback of v{deployment.version}",
         reason="",
     )
     return add_version(draft, job, wanted, rolls_back=deployment.version, is_rollback=True)
@@ -293,11 +293,11 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
         return Rejected(
             RejectReason.NOT_FOUND, f"job {body.job} has no deployment of version {body.version}"
         )
-    name = f"the deployment of {job.name} version {deployment.version}"
+    name = f"{job.name}.v{deployment.version}"
     if not deployment.is_open:
         if body.action is DeploymentAction.PROMOTE and deployment.promoted:
             return Done(changed=False)
-        return Rejected(RejectReason.REFUSED, f"{name} is {deployment.status}, it is over")
+        return Rejected(RejectReason.REFUSED, f"{name} has already ended ({deployment.status})")
     status = deployment.status
     match body.action:
         case DeploymentAction.PROMOTE:
@@ -305,14 +305,14 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
         case DeploymentAction.PAUSE if status is DeploymentStatus.PAUSED and not deployment.resumes:
             return Done(changed=False)
         case DeploymentAction.PAUSE:
-            job = _with_status(draft, job, deployment, DeploymentStatus.PAUSED, "paused by hand")
+            job = _with_status(draft, job, deployment, DeploymentStatus.PAUSED, "paused manually")
         case DeploymentAction.RESUME if status is DeploymentStatus.RUNNING:
             return Done(changed=False)
         case DeploymentAction.RESUME:
             resumed = msgspec.structs.replace(deployment, clock_at_ms=draft.now_ms)
             job = _with_status(draft, job, resumed, DeploymentStatus.RUNNING, "")
         case DeploymentAction.FAIL:
-            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, "failed by hand")
+            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, "failed manually")
             job = _roll_back(draft, job, deployment) or job
     draft.put_job(job, "")
     return Done()
@@ -323,7 +323,7 @@ def _promote(draft: Draft, job: Job, deployment: Deployment, name: str) -> Outco
         return Done(changed=False)
     groups = [group for group in sorted(job.spec.groups) if job.is_gated(group)]
     if not groups:
-        return Rejected(RejectReason.REFUSED, f"{name} has no canaries to promote")
+        return Rejected(RejectReason.REFUSED, f"{name} has no canaries")
     live = [task for task in draft.tasks_of_job(job.id) if task.live]
     serving = {
         (task.group, task.slot)
@@ -339,7 +339,8 @@ def _promote(draft: Draft, job: Job, deployment: Deployment, name: str) -> Outco
         healthy = sum((group, slot) in serving for slot in slots)
         if healthy < count:
             return Rejected(
-                RejectReason.REFUSED, f"{healthy} of {count} canaries of {group} are healthy"
+                RejectReason.REFUSED,
+                f"only {healthy} of {count} canaries in group {group} are healthy",
             )
     promoted = msgspec.structs.replace(deployment, promoted=True, clock_at_ms=draft.now_ms)
     draft.put_job(_with_status(draft, job, promoted, deployment.status, deployment.message), "")

@@ -47,7 +47,10 @@ def _take_over(draft: Draft, body: TakeOverRecords) -> Outcome:
 
 def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     if body.settings != draft.settings.ingress.dns:
         return Rejected(RejectReason.CONFLICT, "the DNS settings have changed")
     names = {name: one for name, one in draft.dns_names.items() if name not in body.forgotten}

@@ -27,7 +27,10 @@ def change(draft: Draft, body: FenceFailover | AcknowledgeFailover) -> Outcome:
 
 def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     operation = draft.storage.operation(body.id)
     if operation is None or operation.request.kind is not OperationKind.FAILOVER:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
@@ -41,7 +44,7 @@ def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     assert volume_set is not None, "checked by late_failure"
     leases = leases_of_set(state, volume_set)
     if body.silent_ms < leases.wait_ms:
-        return Rejected(RejectReason.REFUSED, "a lease of the old node may not have ended")
+        return Rejected(RejectReason.REFUSED, "a lease on the old node may not have expired yet")
     # The entry was stamped after the silence was measured, so this is never too early.
     last_seen_ms = max(0, draft.now_ms - body.silent_ms)
     last_seen_ms = state.trust.removed_nodes.get(request.source, last_seen_ms)

@@ -61,7 +61,9 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     )
     if job is None:
         if draft.job_count() >= JOBS_MAX:
-            return Rejected(RejectReason.LIMIT, f"the cluster has {JOBS_MAX} jobs, its limit")
+            return Rejected(
+                RejectReason.LIMIT, f"the cluster has reached the limit of {JOBS_MAX} jobs"
+            )
         if draft.job(body.new_id) is not None:
             return Rejected(RejectReason.INVALID, f"job id {body.new_id} is in use")
         cycle = cycles.refusal(draft, body.spec)
@@ -90,8 +92,8 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     if job.spec.type is not body.spec.type:
         return Rejected(
             RejectReason.REFUSED,
-            f"job {job.name} is of type {job.spec.type}; delete it before it becomes a "
-            f"{body.spec.type}",
+            f"job {job.name} cannot change its type from {job.spec.type} to {body.spec.type}; "
+            f"remove the job first: cube rm {job.name}",
         )
     return _new_version(draft, job, wanted, "submitted", may_restore_groups=body.may_restore_groups)
 
@@ -150,7 +152,7 @@ def _version_refusal(name: str, job: Job | None, expected: int | None) -> Reject
     if expected is None or expected == present:
         return None
     if expected == 0:
-        return Rejected(RejectReason.CONFLICT, f"job {name} exists already, at version {present}")
+        return Rejected(RejectReason.CONFLICT, f"job {name} already exists, at version {present}")
     if present == 0:
         return Rejected(RejectReason.CONFLICT, f"there is no job {name}")
     return Rejected(RejectReason.CONFLICT, f"job {name} is at version {present}, not {expected}")
@@ -175,7 +177,7 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
         return job
     if job.spec.type is JobType.SYSTEM:
         return Rejected(
-            RejectReason.REFUSED, f"{job.name} runs one task on each node; it has no count to set"
+            RejectReason.REFUSED, f"{job.name} runs one task on each node and cannot be scaled"
         )
     groups = dict(job.spec.groups)
     for group, count in sorted(body.counts.items()):
@@ -189,7 +191,7 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
         if groups[group].everywhere:
             return Rejected(
                 RejectReason.REFUSED,
-                f"{job.name}/{group} runs one task on each node; it has no count to set",
+                f"{job.name}/{group} runs one task on each node and cannot be scaled",
             )
         if (policy := groups[group].autoscale) is not None:
             name = f"{job.name}/{group}"
@@ -199,7 +201,10 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
                 f"limits with `cube update {name} --min N --max N`, or remove autoscale from its file",
             )
         if groups[group].at_most_one and count > 1:
-            return Rejected(RejectReason.REFUSED, f"{job.name}/{group} is at_most_one")
+            return Rejected(
+                RejectReason.REFUSED,
+                f"{job.name}/{group} cannot have more than one task, because at_most_one is set",
+            )
         groups[group] = msgspec.structs.replace(groups[group], count=count)
     spec = msgspec.structs.replace(job.spec, groups=groups)
     if spec == job.spec and not job.stopped:
@@ -214,7 +219,7 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
     if isinstance(job, Rejected):
         return job
     if job.spec.type is JobType.CRON:
-        return Rejected(RejectReason.REFUSED, f"{job.name} runs by schedule; trigger a run instead")
+        return Rejected(RejectReason.REFUSED, f"{job.name} is a cron job; start a run instead")
     newest = job.versions[-1]
     if body.asks_anew:
         pins = images.pins_for_restart(draft, newest)
@@ -235,7 +240,8 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
     older = job.versions[:-1]
     if not older:
         return Rejected(
-            RejectReason.REFUSED, f"job {job.name} has one version only, nothing to go back to"
+            RejectReason.REFUSED,
+            f"job {job.name} has only one version; there is nothing to roll back to",
         )
     if body.version is None:
         entry = next((version for version in reversed(older) if version.stable), older[-1])
@@ -245,7 +251,7 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
             available = ", ".join(str(version.version) for version in job.versions)
             return Rejected(
                 RejectReason.NOT_FOUND,
-                f"job {job.name} has no version {body.version} any more; it has {available}",
+                f"job {job.name} no longer has v{body.version}; it has {available}",
             )
         entry = known
     if entry is job.versions[-1] and not job.stopped:
@@ -254,7 +260,7 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
     if missing:
         return Rejected(
             RejectReason.REFUSED,
-            f"version {entry.version} of {job.name} uses {missing}, which is gone",
+            f"{job.name} v{entry.version} uses {missing}, which has been removed",
         )
     wanted = msgspec.structs.replace(
         with_current_counts(job, entry), format=job.versions[-1].format

@@ -54,11 +54,12 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
     others = () if body.ends_others else _pruned(draft.trust.join_tokens, draft.now_ms)
     if len(others) >= JOIN_TOKENS_MAX:
         return Rejected(
-            RejectReason.LIMIT, f"the cluster has {JOIN_TOKENS_MAX} join tokens, its limit"
+            RejectReason.LIMIT,
+            f"the cluster has reached the limit of {JOIN_TOKENS_MAX} join tokens",
         )
     id_ = join_token_id(body.hash)
     if any(token.id == id_ for token in draft.trust.all_join_tokens()):
-        return Rejected(RejectReason.REFUSED, f"there is a join token {id_} already")
+        return Rejected(RejectReason.REFUSED, f"join token {id_} already exists")
     token = JoinTokenRecord(
         hash=body.hash,
         created_at_ms=draft.now_ms,
@@ -95,7 +96,7 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     tokens = tuple(
         used if candidate.hash == body.hash else candidate for candidate in trust.join_tokens
     )
-    message = f"let in node {body.node_id}"
+    message = f"admitted node {body.node_id}"
     change_trust(draft, "join_token_used", token.id, message, join_tokens=tokens)
     return Done()
 
@@ -143,9 +144,9 @@ def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
     """Replace the permanent join token. This command comes from older Cube releases."""
     trust = draft.trust
     if body.hash and len(body.hash) != HASH_BYTES:
-        return Rejected(RejectReason.INVALID, f"a hash has {HASH_BYTES} bytes")
+        return Rejected(RejectReason.INVALID, f"a hash must have {HASH_BYTES} bytes")
     if len(body.sealed) > SEALED_BYTES_MAX:
-        return Rejected(RejectReason.INVALID, "no sealed join token")
+        return Rejected(RejectReason.INVALID, "missing or invalid sealed join token")
     if body.hash == trust.join_token_hash and not trust.join_tokens:
         return Done(changed=False)
     change_trust(
@@ -174,11 +175,11 @@ def _pruned(tokens: tuple[JoinTokenRecord, ...], now_ms: int) -> tuple[JoinToken
 
 def _validation_error(body: c.CreateJoinToken) -> str:
     if len(body.hash) != HASH_BYTES:
-        return f"a hash has {HASH_BYTES} bytes"
+        return f"a hash must have {HASH_BYTES} bytes"
     if body.lifetime_ms is not None and not 0 < body.lifetime_ms <= LIFETIME_MS_MAX:
-        return "a join token's lifetime is above zero and at most ten years"
+        return "a join token's lifetime must be positive and at most ten years"
     if body.uses is not None and not 0 < body.uses <= JOIN_USES_MAX:
-        return f"a join token is for 1 to {JOIN_USES_MAX} nodes, or for any number"
+        return f"a join token must allow 1 to {JOIN_USES_MAX} uses, or unlimited uses"
     if len(body.description) > DESCRIPTION_CHARS_MAX or not body.description.isprintable():
-        return f"a description has at most {DESCRIPTION_CHARS_MAX} printable characters"
+        return f"a description can have at most {DESCRIPTION_CHARS_MAX} printable characters"
     return ""

@@ -23,12 +23,12 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
     if body.level <= draft.level:
         return Done(changed=False)
     if draft.settings.hold_level:
-        return Rejected(RejectReason.REFUSED, "the level is held")
+        return Rejected(RejectReason.REFUSED, "the feature level is pinned")
     older = [node.name for node in draft.every_node() if node.facts.level < body.level]
     if older:
         return Rejected(
             RejectReason.REFUSED,
-            f"level {body.level} is not known to {listed(sorted(older), NAMES_SHOWN_MAX)}",
+            f"level {body.level} is not supported by {listed(sorted(older), NAMES_SHOWN_MAX)}",
         )
     if draft.level < PRIVATE_PORTS_LEVEL <= body.level:
         keep_ports_public(draft)
@@ -44,6 +44,6 @@ def refuses_node(draft: Draft, facts: NodeFacts) -> str:
     if facts.level >= draft.level:
         return ""
     return (
-        f"its version of Cube ({facts.version}) is too old for this cluster, which uses level "
-        f"{draft.level}; this one knows {facts.level}"
+        f"this node's version of Cube ({facts.version}) is too old for this cluster, which uses "
+        f"level {draft.level}; the node supports up to level {facts.level}"
     )

@@ -44,7 +44,8 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
     if draft.trust.is_removed(facts.id):
         return Rejected(
             RejectReason.REFUSED,
-            "this node was removed from the cluster; give it an empty data directory to join anew",
+            "this node was removed from the cluster; to join again, it needs an empty data "
+            "directory",
         )
     node = draft.node(facts.id)
     refusal = levels.refuses_node(draft, facts) or rotation.refuses_node(draft, node, facts)
@@ -55,12 +56,14 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
     ):
         return Rejected(
             RejectReason.REFUSED,
-            f"another node joined at {facts.member} before this one; give this node an empty data "
-            "directory to join anew",
+            f"another node has already joined at {facts.member}; to join again, this node needs "
+            "an empty data directory",
         )
     if node is None:
         if draft.node_count() >= NODES_MAX:
-            return Rejected(RejectReason.LIMIT, f"the cluster has {NODES_MAX} nodes, its limit")
+            return Rejected(
+                RejectReason.LIMIT, f"the cluster has reached the limit of {NODES_MAX} nodes"
+            )
         node = Node(
             id=facts.id,
             name=_free_name(draft, facts.name, facts.id),
@@ -130,7 +133,10 @@ def _free_name(draft: Draft, wanted: str, node_id: NodeId) -> str:
 def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
     """Set the node's status. If the node is down, mark its unfinished tasks as lost."""
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)
@@ -193,7 +199,7 @@ def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
     if node is None:
         return _missing(body.node_id)
     if not 0 < body.within_ms <= AWAY_MS_MAX:
-        return Rejected(RejectReason.INVALID, f"{body.within_ms} ms is no time for a restart")
+        return Rejected(RejectReason.INVALID, f"invalid restart timeout: {body.within_ms} ms")
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
         return Done(changed=False)  # the node's tasks are already marked as lost
     draft.put_node(

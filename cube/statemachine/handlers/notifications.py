@@ -49,15 +49,17 @@ def _put(draft: Draft, name: str, target: NotifyTarget) -> None:
 def _add(draft: Draft, body: c.AddNotifyTarget) -> Outcome:
     name, known = body.name, draft.notifications
     if not TARGET_NAME.fullmatch(name) or body.url.name != secret_name(name):
-        return Rejected(RejectReason.INVALID, f"the name of a target has {TARGET_NAME_ACCEPTED}")
+        return Rejected(RejectReason.INVALID, f"invalid target name; use {TARGET_NAME_ACCEPTED}")
     if name in known.targets:
         return Rejected(
             RejectReason.REFUSED,
-            f"notification target {name} exists already; to change it, run cube notify rm {name} first",
+            f"notification target {name} already exists; to change it, run cube notify rm {name} "
+            "first",
         )
     if len(known.targets) >= TARGETS_MAX:
         return Rejected(
-            RejectReason.LIMIT, f"the cluster has {TARGETS_MAX} notification targets, its limit"
+            RejectReason.LIMIT,
+            f"the cluster has reached the limit of {TARGETS_MAX} notification targets",
         )
     if rejection := store_managed_secret(draft, body.url):
         return rejection

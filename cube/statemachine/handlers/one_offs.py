@@ -125,8 +125,8 @@ def _make_room(draft: Draft, job: Job) -> Rejected | None:
     if len(known) - len(finished) >= ONE_OFFS_ACTIVE_MAX:
         return Rejected(
             RejectReason.LIMIT,
-            f"{job.name} is running {ONE_OFFS_ACTIVE_MAX} one-off commands, its limit; "
-            f"`cube ps {job.name}` lists them",
+            f"{job.name} has reached the limit of {ONE_OFFS_ACTIVE_MAX} running one-off commands; "
+            f"see `cube ps {job.name}`",
         )
     for one in finished[:-ONE_OFFS_KEPT]:
         removals.forget_run(draft, one.id)

@@ -42,7 +42,10 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
     The whole plan is rejected if it is malformed or was made in another leader's term.
     """
     if plan.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {plan.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {plan.term}, but the current term is {draft.term}",
+        )
     problem = _malformed(plan)
     if problem:
         return Rejected(RejectReason.INVALID, problem)
@@ -89,11 +92,11 @@ def _malformed(plan: c.ApplyPlan) -> str:
     for placement in plan.placements:
         count = len(placement.slots)
         if len(placement.node_at) != count:
-            return "slots and nodes differ in number"
+            return "the numbers of slots and nodes differ"
         if placement.ports and len(placement.ports) != count:
-            return "slots and ports differ in number"
+            return "the numbers of slots and ports differ"
         if placement.replaces and len(placement.replaces) != count:
-            return "slots and replaced tasks differ in number"
+            return "the numbers of slots and replaced tasks differ"
         if any(not 0 <= at < len(plan.nodes) for at in placement.node_at):
             return "a node's position is outside the plan's list"
         if any(slot < 0 for slot in placement.slots):

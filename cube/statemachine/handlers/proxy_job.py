@@ -78,8 +78,8 @@ def approve(draft: Draft, body: c.Body) -> Rejected | None:
     if not is_known and (image := untrusted_image(draft.base, newest)):
         return Rejected(
             RejectReason.REFUSED,
-            f"{INGRESS_JOB} has the keys of all sites, and no operator has pushed its image {image}; "
-            "push it under a new name with an operator's token",
+            f"{INGRESS_JOB} holds the keys of all sites, so its image {image} must come from an "
+            "operator; push it under a new name with an operator's token",
         )
     if not newest.approved:
         versions = (*job.versions[:-1], msgspec.structs.replace(newest, approved=True))

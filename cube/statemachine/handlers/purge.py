@@ -19,7 +19,7 @@ def purge(draft: Draft, body: c.PurgeJob) -> Outcome:
     job = draft.job_named(body.job)
     if (0 if job is None else job.version) != body.expected_version:
         return Rejected(
-            RejectReason.REFUSED, f"job {body.job} has changed since its belongings were listed"
+            RejectReason.REFUSED, f"job {body.job} has changed since its resources were listed"
         )
     outcomes = [] if job is None else [jobs.delete(draft, c.DeleteJob(body.job))]
     confirmed = set(body.keys)

@@ -79,13 +79,13 @@ def _validation_error(body: c.PushImage) -> str:
     image = body.image
     digests = {blob.digest for blob in image.blobs}
     if not is_repository(body.repository):
-        return "invalid name of a repository"
+        return "invalid repository name"
     if body.tag and TAG.fullmatch(body.tag) is None:
         return "invalid tag"
     if image.digest not in digests or len(digests) != len(image.blobs):
-        return "an image has each blob once, its manifest among them"
+        return "an image must list each blob once, including its manifest"
     if len(digests) > BLOBS_MAX:
-        return f"an image has at most {BLOBS_MAX} blobs"
+        return f"an image can have at most {BLOBS_MAX} blobs"
     if any(BLOB_DIGEST.fullmatch(digest) is None for digest in digests):
         return "invalid digest"
     if any(blob.size_bytes < 0 for blob in image.blobs):
@@ -94,8 +94,8 @@ def _validation_error(body: c.PushImage) -> str:
         return "invalid media type"
     names = [platform for platform in image.platforms if len(platform) <= PLATFORM_CHARS_MAX]
     if len(names) != len(image.platforms) or len(names) > PLATFORMS_MAX:
-        return f"an image has at most {PLATFORMS_MAX} platforms"
-    return "" if body.keep > 0 else "at least one image stays"
+        return f"an image can have at most {PLATFORMS_MAX} platforms"
+    return "" if body.keep > 0 else "at least one image must be kept"
 
 
 def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
@@ -113,14 +113,14 @@ def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
 def _over_limits(draft: Draft, after: Repository) -> str:
     others = [other for other in draft.repositories.values() if other.name != after.name]
     if len(others) >= REPOSITORIES_MAX:
-        return f"the cluster has {REPOSITORIES_MAX} repositories, its limit"
+        return f"the cluster has reached the limit of {REPOSITORIES_MAX} repositories"
     if len(after.images) > IMAGES_MAX:
-        return f"{after.name} has {IMAGES_MAX} images, its limit"
+        return f"{after.name} has reached the limit of {IMAGES_MAX} images"
     if (
         sum(len(image.blobs) for repository in (*others, after) for image in repository.images)
         > BLOBS_IN_ALL_MAX
     ):
-        return f"the images of the cluster would have more than {BLOBS_IN_ALL_MAX} blobs"
+        return f"the cluster's images would exceed the limit of {BLOBS_IN_ALL_MAX} blobs"
     return ""
 
 
@@ -140,7 +140,7 @@ def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
     removed = [image for image in versions[:-keep] if image.digest not in needed]
     for image in removed:
         for name in _names(repository, image):
-            announce(draft, "image_removed", name, f"not among the newest {keep}")
+            announce(draft, "image_removed", name, f"only the newest {keep} images are kept")
     removed += [image for image in referrers[:-REFERRERS_MAX] if image.digest not in needed]
     return _without_images(repository, removed, needed)
 
@@ -172,13 +172,15 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{display_name} is used by {_format_users(users)}; images stay as long as a job could "
-            "be rolled back to them",
+            f"{display_name} is used by {_format_users(users)}; images are kept as long as a job "
+            "could be rolled back to them",
         )
     whole = next((other for other in repository.images if _is_part(image, other)), None)
     if whole is not None:
         of = _names(repository, whole)[0]
-        return Rejected(RejectReason.REFUSED, f"{display_name} is part of {of}; remove that")
+        return Rejected(
+            RejectReason.REFUSED, f"{display_name} is part of {of}; remove that image instead"
+        )
     _put(draft, _without_images(repository, [image], needed))
     announce(draft, "image_removed", name)
     return Done()

@@ -36,9 +36,7 @@ from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.backup_repository import expose_repository
 
-OLD_SEAL = (
-    "sealed with a cluster key that has just been replaced, so nothing was changed; try again"
-)
+OLD_SEAL = "the cluster key has just been replaced, so nothing was changed; try again"
 _NO_JOIN_TOKENS = {"join_token_hash": b"", "join_token_sealed": b"", "join_tokens": ()}
 _NEXT_PHASE = {
     RotationPhase.SPREAD: RotationPhase.RESEAL,
@@ -89,7 +87,7 @@ def _obstacle(draft: Draft, rotation: CaRotation) -> str:
     """Return why the current rotation phase cannot end yet, or an empty string if it can."""
     lagging = behind(draft.every_node(), rotation)
     if lagging:
-        return f"node {lagging[0].name} is not as far"
+        return f"node {lagging[0].name} has not reached this phase yet"
     if rotation.phase is RotationPhase.RESEAL and sealed_with_other_key(
         draft.every_stored(), rotation.cluster_key_id
     ):
@@ -113,14 +111,17 @@ def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
         known = node.facts.keys.certificate_key
         if known and facts.keys.certificate_key != known:
             return (
-                f"node {node.name} is registered with another key; put its node.key back, or start with "
-                "an empty data directory as a new node"
+                f"node {node.name} is registered with a different key; restore its node.key, or "
+                "start with an empty data directory as a new node"
             )
         return ""
     # A restored cluster has no nodes, so its first node is admitted and continues the rotation.
     if draft.trust.admits_nodes or not draft.node_count():
         return ""
-    return "the cluster's CA is being replaced; nodes can join once all others know the new one"
+    return (
+        "the cluster's CA is being replaced; new nodes can join once all existing nodes trust "
+        "the new CA"
+    )
 
 
 def rejection_reason(
@@ -183,9 +184,9 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         record_theft(draft)
         return Done()
     if (current.cluster_key_id if current is not None else "") != body.replaces:
-        return Rejected(RejectReason.REFUSED, "the cluster's CA is being replaced already")
+        return Rejected(RejectReason.REFUSED, "the cluster's CA is already being replaced")
     if current is not None and current.phase is not RotationPhase.SPREAD:
-        return Rejected(RejectReason.REFUSED, "all nodes have the new cluster key already")
+        return Rejected(RejectReason.REFUSED, "all nodes already have the new cluster key")
     rotation = CaRotation(
         ca_certificate_pem=body.ca_certificate_pem,
         ca_key_sealed=body.ca_key_sealed,
@@ -224,18 +225,18 @@ def _validation_error(trust: TrustState, body: c.BeginCaRotation) -> str:
     if not trust.ca_certificate_pem:
         return "this cluster has no CA yet"
     if not 0 < len(body.ca_certificate_pem) <= PEM_CHARS_MAX:
-        return "no certificate"
+        return "missing or invalid certificate"
     if body.ca_certificate_pem in (trust.ca_certificate_pem, trust.former_ca_pem):
-        return "a CA that the cluster has or had"
+        return "the cluster has already used this CA"
     if not 0 < len(body.ca_key_sealed) <= SEALED_BYTES_MAX:
-        return "no sealed key"
+        return "missing or invalid sealed key"
     key_id = body.cluster_key_id
     if len(key_id) != TOKEN_ID_CHARS or key_id == trust.cluster_key_id:
-        return "no id of a new cluster key"
+        return "missing or invalid id for the new cluster key"
     if sealed_with(body.ca_key_sealed) != key_id:
         return "the CA's key is not sealed with the new cluster key"
     if len(body.reason) > DESCRIPTION_CHARS_MAX or not body.reason.isprintable():
-        return f"a reason has at most {DESCRIPTION_CHARS_MAX} printable characters"
+        return f"a reason can have at most {DESCRIPTION_CHARS_MAX} printable characters"
     return ""
 
 
@@ -248,9 +249,9 @@ def _reseal(draft: Draft, body: c.ResealSecrets) -> Outcome:
     changed = False
     for value in body.values:
         if len(value.data) > VALUE_SEALED_BYTES_MAX or len(value.fingerprint) != FINGERPRINT_BYTES:
-            return Rejected(RejectReason.INVALID, "no sealed value")
+            return Rejected(RejectReason.INVALID, "missing or invalid sealed value")
         if sealed_with(value.data) != rotation.cluster_key_id:
-            return Rejected(RejectReason.INVALID, "a value that is sealed with another key")
+            return Rejected(RejectReason.INVALID, "the value is sealed with another key")
         changed |= _reseal_one(draft, value)
     return Done(changed)
 
@@ -341,4 +342,4 @@ def _forget_fingerprints(draft: Draft) -> None:
 
 
 def _stale() -> Rejected:
-    return Rejected(RejectReason.REFUSED, "this rotation is over, or was begun anew")
+    return Rejected(RejectReason.REFUSED, "this rotation has finished or was restarted")

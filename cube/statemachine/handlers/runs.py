@@ -79,9 +79,9 @@ def overlap_refusal(cron: CronState, overlap: Overlap) -> str:
     """Return why no run may start now, or an empty string if a run may start."""
     active = cron.active
     if active and overlap is Overlap.FORBID:
-        return f"run {active[0].run} has not ended, and overlap is forbid"
+        return f"run {active[0].run} is still active, and overlap is set to forbid"
     if len(active) >= RUNS_ACTIVE_MAX:
-        return f"{len(active)} runs have not ended, the most there may be"
+        return f"{len(active)} runs are still active, which is the limit"
     return ""
 
 
@@ -114,7 +114,9 @@ def step(draft: Draft, body: c.RunStep) -> None:
         return
     if body.missed:
         message = (
-            "nobody led when they were due" if body.missed > 1 else "nobody led when it was due"
+            "there was no leader when they were due"
+            if body.missed > 1
+            else "there was no leader when it was due"
         )
         cron = _with_history_entry(
             cron, job.version, RunStatus.MISSED, body.missed_at_ms, body.missed, message
@@ -139,7 +141,7 @@ def _size_limit_refusal(draft: Draft, job: Job) -> str:
     limit = draft.specs_bytes_max
     if not limit or draft.specs_bytes + specs.size_of(job.spec) <= limit:
         return ""
-    return f"the specs of all jobs take {format_size(limit)}, their limit"
+    return f"the total size of all job specs has reached the limit of {format_size(limit)}"
 
 
 def _version_of_run(draft: Draft, job: Job, spec: JobSpec) -> JobVersion:
@@ -165,13 +167,13 @@ def _start_run(
     """Start a run from the job's newest spec. With overlap = replace, stop the other runs."""
     assert job.spec.cron is not None
     if job.spec.cron.overlap is Overlap.REPLACE:
-        cron = _stop_active(draft, cron, "a younger run replaced it", StopReason.RUN_REPLACED)
+        cron = _stop_active(draft, cron, "replaced by a newer run", StopReason.RUN_REPLACED)
     number = cron.next_run
     # this condition is never true unless a run id has been reused
     while draft.job(run_id(job.id, number)) is not None:
         number += 1
     late_ms = draft.now_ms - scheduled_at_ms
-    late = f"began {format_duration(late_ms // 1000 * 1000)} after it was due"
+    late = f"started {format_duration(late_ms // 1000 * 1000)} late"
     run = Run(
         run=number,
         job_id=run_id(job.id, number),

@@ -31,7 +31,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         for site in sorted(new & sites_of(job.spec).keys()):
             return Rejected(
                 RejectReason.REFUSED,
-                f"groups.{wanted[site]}.ingress: {site} leads to job {shown_job(draft, job.name)} already",
+                f"groups.{wanted[site]}.ingress: {site} is already used by job "
+                f"{shown_job(draft, job.name)}",
             )
     if is_operator(draft.trust, draft.actor):
         return None

@@ -34,8 +34,8 @@ def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None
     if unmet := unmet_max_loss(spec, draft.settings.volumes.standby_ms):
         name, interval_ms = unmet
         problem = (
-            f"is below the standby's interval of {exact_duration(interval_ms)}; raise it, or give "
-            "the volume a shorter standby"
+            f"is below the standby's interval of {exact_duration(interval_ms)}; raise it, or "
+            "shorten the standby interval"
             if interval_ms
             else 'needs a standby; add standby = "10s" to the volume, or set volume_standby for the '
             "cluster"
@@ -96,9 +96,9 @@ def setting_refusal(state: ClusterState, standby_ms: int) -> Rejected | None:
             max_loss = exact_duration(job.spec.volumes[name].max_loss_ms)
             return Rejected(
                 RejectReason.REFUSED,
-                f"volume_standby: volume {name} of job {job.name} needs a standby at least every "
-                f"{max_loss}, its max_loss; first give that volume its own standby, or remove its "
-                "max_loss",
+                f"volume_standby: volume {name} of job {job.name} has max_loss set, so it needs a "
+                f"standby interval of {max_loss} or less; set standby on that volume first, or "
+                "remove its max_loss",
             )
     return None
 

@@ -288,7 +288,9 @@ def _good_until_ms(standby: Standby, claimed_ms: int, latest_ms: int) -> int:
 def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Rejected | None:
     copy = body.copy
     if body.age_ms < 0 or (copy is not None and body.failure is not None):
-        return Rejected(RejectReason.INVALID, "a round has a copy and its age, or a failure")
+        return Rejected(
+            RejectReason.INVALID, "a round must report either a copy and its age, or a failure"
+        )
     if standby.stream is not None:
         return Rejected(RejectReason.REFUSED, "a streaming standby has no rounds")
     if body.round != standby.round + 1:

@@ -85,14 +85,17 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         first = missing[0]
         return Rejected(
             RejectReason.REFUSED,
-            f"there is {what}{more}; `cube {first.kind.value} set {first.name}` makes it",
+            f"there is {what}{more}; create it with `cube {first.kind.value} set {first.name}`",
         )
     if not refs:
         return None
     for ref in refs:
         others = (job for job in draft.jobs_using(ref.key) if job.listed and job.name != spec.name)
         if sum(ref.key in job.versions[-1].uses for job in others) >= JOBS_MAX_EACH:
-            return Rejected(RejectReason.LIMIT, f"{ref} is used by {JOBS_MAX_EACH} jobs, its limit")
+            return Rejected(
+                RejectReason.LIMIT,
+                f"{ref} is already used by {JOBS_MAX_EACH} jobs, which is the limit",
+            )
     return None
 
 
@@ -191,15 +194,15 @@ def _admit_operator_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
 def _validation_error(body: c.StoreVersion) -> str:
     is_secret = body.kind is StoredKind.SECRET
     if not is_name(body.kind, body.name):
-        return f"the name of a {body.kind.value} has {NAME_ACCEPTED}"
+        return f"invalid {body.kind.value} name; use {NAME_ACCEPTED}"
     if not 0 <= body.size_bytes <= body.kind.bytes_max:
-        return f"a {body.kind.value} has at most {body.kind.bytes_max} bytes"
+        return f"a {body.kind.value} can have at most {body.kind.bytes_max} bytes"
     if len(body.fingerprint) != (FINGERPRINT_BYTES if is_secret else 0):
-        return "no fingerprint of a secret"
+        return "missing or invalid secret fingerprint"
     if is_secret and not body.size_bytes < len(body.data) <= SEALED_BYTES_MAX:
-        return "a secret that is not sealed"
+        return "the secret is not sealed"
     if not is_secret and len(body.data) != body.size_bytes:
-        return "a size that is not the value's"
+        return "the size does not match the value"
     return ""
 
 
@@ -238,10 +241,10 @@ def _with_version(
 
 def _over_limits(draft: Draft, existing: Stored | None, after: Stored) -> str:
     if existing is None and draft.count_stored(after.kind) >= NAMES_MAX:
-        return f"the cluster has {NAMES_MAX} {after.kind.value}s, its limit"
+        return f"the cluster has reached the limit of {NAMES_MAX} {after.kind.value}s"
     total = draft.stored_bytes() - (existing.size_bytes if existing else 0) + after.size_bytes
     if total > STORE_BYTES_MAX:
-        return f"secrets and configs would have {total} bytes; {STORE_BYTES_MAX} are the limit"
+        return f"secrets and configs would total {total} bytes; the limit is {STORE_BYTES_MAX}"
     return ""
 
 
@@ -296,8 +299,7 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{ref} is used by {listed(users, MESSAGE_NAMES_MAX)}; run them without it first, or "
-            "remove them",
+            f"{ref} is used by {listed(users, MESSAGE_NAMES_MAX)}; update or remove those jobs first",
         )
     draft.drop_stored(ref.key)
     _announce(draft, ref, "removed", existing.newest.version)
@@ -341,11 +343,13 @@ def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
     ref = StoredRef(StoredKind.SECRET, body.name)
     existing = draft.stored(ref.key)
     if existing is not None and existing.is_user_provided:
-        return Rejected(RejectReason.CONFLICT, f"{ref} was set by a user, and stays")
+        return Rejected(
+            RejectReason.CONFLICT, f"{ref} was set by a user and will not be overwritten"
+        )
     if len(body.fingerprint) != FINGERPRINT_BYTES:
-        return Rejected(RejectReason.INVALID, "no fingerprint of a secret")
+        return Rejected(RejectReason.INVALID, "missing or invalid secret fingerprint")
     if not 0 < body.size_bytes < len(body.data) <= SEALED_BYTES_MAX:
-        return Rejected(RejectReason.INVALID, "a secret that is not sealed")
+        return Rejected(RejectReason.INVALID, "the secret is not sealed")
     if not rotation.is_sealed_with_valid_key(draft.trust, body.data):
         return Rejected(RejectReason.REFUSED, rotation.OLD_SEAL)
     version = StoredVersion(

@@ -32,15 +32,14 @@ from cube.model.parsing.addresses import PORT_MAX
 from cube.model.reasons import GIVE_UPS, StopReason, TaskReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
 from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, NextImage, Task
+from cube.model.units import plural
 from cube.statemachine.actors import named
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import images
 
 _NUMBER_MAX = 1 << 62  # safely below the largest integer that a log entry can hold
 _LOST_HEALTH_LEVEL = SINCE["Task.has_lost_health"]
-_ENDED_LATE = {
-    StopReason.REPLACED.value: "its node is back; another task had replaced it meanwhile"
-}
+_ENDED_LATE = {StopReason.REPLACED.value: "its node is back, but another task has replaced it"}
 
 
 def set_desired(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
@@ -87,10 +86,12 @@ def restart(draft: Draft, body: c.RestartTask) -> Outcome:
     if task is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no task {body.task_id}")
     if task.one_off:
-        return Rejected(RejectReason.REFUSED, f"{task.name} is a one-off command, which runs once")
+        return Rejected(
+            RejectReason.REFUSED, f"{task.name} is a one-off command and cannot be restarted"
+        )
     if not task.live:
-        state = "has ended" if task.ended else "is being stopped"
-        return Rejected(RejectReason.REFUSED, f"{task.name} {state}: it is not restarted")
+        state = "has finished" if task.ended else "is stopping"
+        return Rejected(RejectReason.REFUSED, f"{task.name} {state} and cannot be restarted")
     match task.state:
         case TaskState.RUNNING:
             after = task.attempt
@@ -125,7 +126,7 @@ def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
         and is_one_line(body.program, PROGRAM_CHARS_MAX)
         and all(0 <= number < _NUMBER_MAX for number in numbers)
     ):
-        return Rejected(RejectReason.INVALID, "no note of a command")
+        return Rejected(RejectReason.INVALID, "invalid exec record")
     message = exec_message(body, draft.actor)
     draft.events.append(
         ExecEvent(
@@ -158,16 +159,17 @@ def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
 
 def exec_message(body: c.NoteExec, actor: str) -> str:
     """Return a human-readable description of a command executed inside a task."""
-    more = f"{body.more} more command{'' if body.more == 1 else 's'}"
     if not body.program:
-        return f"{more} ran beside it, which were only counted"
+        return f"{plural(body.more, 'more command')} ran in the task (not logged individually)"
     message = named(actor, body.role, body.name)
     count = "no" if body.arguments == 0 else str(body.arguments)
     message += f" ran {body.program} with {count} argument{'' if body.arguments == 1 else 's'}"
     message += " on a terminal" if body.tty else ""
     message += f", from {body.remote}" if body.remote else ""
     message += f" through {body.through}" if body.through else ""
-    return message + (f"; {more} before were only counted" if body.more else "")
+    if body.more:
+        message += f"; {plural(body.more, 'earlier command')} not logged individually"
+    return message
 
 
 def lose(draft: Draft, task: Task, reason: str) -> None:
@@ -298,7 +300,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
             # The node is only echoing the "lost" reason that it read from the state.
             reason = task.desired_reason
             if not task.is_given_up:
-                message = _ENDED_LATE.get(reason, "ended when its node was back")
+                message = _ENDED_LATE.get(reason, "stopped after its node came back")
     after = task
     if moved:
         after = enter(draft, task, item.state, reason=reason, message=message, attempt=item.attempt)

@@ -188,7 +188,10 @@ def _resumed(state: ClusterState, after_ms: int) -> ClusterState:
 
 def announce_correction(draft: Draft, body: c.CorrectTime) -> Outcome:
     if body.term != draft.term:
-        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+        return Rejected(
+            RejectReason.STALE_TERM,
+            f"proposed in term {body.term}, but the current term is {draft.term}",
+        )
     if body.ahead_ms > 0:
         announce(draft, "time_corrected", "", f"was {format_duration(body.ahead_ms)} ahead")
     return Done()

@@ -42,22 +42,22 @@ EXPIRED_KEPT = 100
 def init(draft: Draft, body: c.InitTrust) -> Outcome:
     """Set up the cluster's CA and gossip key, and the operator's token if one is given."""
     if draft.trust.ca_certificate_pem:
-        return Rejected(RejectReason.REFUSED, "this cluster has its CA already")
+        return Rejected(RejectReason.REFUSED, "this cluster already has a CA")
     if not 0 < len(body.ca_certificate_pem) <= PEM_CHARS_MAX:
-        return _invalid("no certificate")
+        return _invalid("missing or invalid certificate")
     if not 0 < len(body.ca_key_sealed) <= SEALED_BYTES_MAX:
-        return _invalid("no sealed key")
+        return _invalid("missing or invalid sealed key")
     if len(body.join_token_sealed) > SEALED_BYTES_MAX:
-        return _invalid("no sealed join token")
+        return _invalid("missing or invalid sealed join token")
     if not 0 < (body.join_token_lifetime_ms or 1) <= LIFETIME_MS_MAX:
-        return _invalid("a join token's lifetime is above zero and at most ten years")
+        return _invalid("a join token's lifetime must be positive and at most ten years")
     error = _hash_error(body.join_token_hash) or _gossip_key_error(body.gossip_key)
     if error:
         return _invalid(error)
     known = [key.id for key in draft.trust.gossip_keys]
     # Compare key ids, because encrypting the same key twice produces different ciphertexts.
     if known and body.gossip_key.id not in known:
-        return Rejected(RejectReason.REFUSED, "this cluster has another gossip key already")
+        return Rejected(RejectReason.REFUSED, "this cluster already has another gossip key")
     tokens = dict(draft.trust.tokens)
     if body.operator is not None:
         error = _token_error(body.operator)
@@ -96,12 +96,14 @@ def _first_join_token(body: c.InitTrust, now_ms: int) -> JoinTokenRecord:
 def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
     """Add an API token, which is valid until it expires or is removed."""
     if body.lifetime_ms is not None and not 0 < body.lifetime_ms <= LIFETIME_MS_MAX:
-        return _invalid("a token's lifetime is above zero and at most ten years")
+        return _invalid("a token's lifetime must be positive and at most ten years")
     if body.id in draft.trust.tokens:
-        return Rejected(RejectReason.REFUSED, f"there is a token {body.id} already")
+        return Rejected(RejectReason.REFUSED, f"token {body.id} already exists")
     others = _pruned(draft)
     if len(others) >= TOKENS_MAX:
-        return Rejected(RejectReason.LIMIT, f"the cluster has {TOKENS_MAX} tokens, its limit")
+        return Rejected(
+            RejectReason.LIMIT, f"the cluster has reached the limit of {TOKENS_MAX} tokens"
+        )
     token = TokenRecord(
         id=body.id,
         hash=body.hash,
@@ -154,10 +156,14 @@ def _keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
     if token is None:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
     if len(body.key) != TOKEN_KEY_BYTES:
-        return _invalid(f"the key of a token has {TOKEN_KEY_BYTES} bytes")
+        return _invalid(f"the key of a token must have {TOKEN_KEY_BYTES} bytes")
     if token.key:
         same = token.key == body.key
-        return Done(changed=False) if same else Rejected(RejectReason.REFUSED, "it has another key")
+        return (
+            Done(changed=False)
+            if same
+            else Rejected(RejectReason.REFUSED, "the token already has a different key")
+        )
     kept = msgspec.structs.replace(token, key=body.key)
     change_trust(draft, "token_key_kept", body.id, tokens={**draft.trust.tokens, token.id: kept})
     return Done()
@@ -250,7 +256,9 @@ def _remove_gossip_key(draft: Draft, body: c.RemoveGossipKey) -> Outcome:
     if keys == draft.trust.gossip_keys:
         return Rejected(RejectReason.NOT_FOUND, "there is no such gossip key")
     if draft.trust.gossip_in_use == body.id:
-        return Rejected(RejectReason.REFUSED, "this gossip key is in use; use another one first")
+        return Rejected(
+            RejectReason.REFUSED, "this gossip key is in use; switch to a different key first"
+        )
     _change_keys(draft, "gossip_key_removed", body.id, gossip_keys=keys)
     return Done()
 
@@ -280,20 +288,20 @@ def _invalid(what: str) -> Rejected:
 
 
 def _hash_error(hash_: bytes) -> str:
-    return "" if len(hash_) == HASH_BYTES else f"a hash has {HASH_BYTES} bytes"
+    return "" if len(hash_) == HASH_BYTES else f"a hash must have {HASH_BYTES} bytes"
 
 
 def _gossip_key_error(key: GossipKey) -> str:
     if not (len(key.id) == TOKEN_ID_CHARS and key.id.isalnum() and key.id.isascii()):
-        return f"the id of a gossip key has {TOKEN_ID_CHARS} letters and digits"
-    return "" if 0 < len(key.sealed) <= SEALED_BYTES_MAX else "no sealed key"
+        return f"the id of a gossip key must have {TOKEN_ID_CHARS} letters and digits"
+    return "" if 0 < len(key.sealed) <= SEALED_BYTES_MAX else "missing or invalid sealed key"
 
 
 def _token_error(token: TokenRecord) -> str:
     if not (len(token.id) == TOKEN_ID_CHARS and token.id.isalnum() and token.id.isascii()):
-        return f"the id of a token has {TOKEN_ID_CHARS} letters and digits"
+        return f"the id of a token must have {TOKEN_ID_CHARS} letters and digits"
     if len(token.description) > DESCRIPTION_CHARS_MAX or not token.description.isprintable():
-        return f"a description has at most {DESCRIPTION_CHARS_MAX} printable characters"
+        return f"a description can have at most {DESCRIPTION_CHARS_MAX} printable characters"
     if len(token.key) not in (0, TOKEN_KEY_BYTES):
-        return f"the key of a token has {TOKEN_KEY_BYTES} bytes"
+        return f"the key of a token must have {TOKEN_KEY_BYTES} bytes"
     return _hash_error(token.hash)

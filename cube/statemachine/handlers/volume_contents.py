@@ -304,9 +304,14 @@ def _adopt(draft: Draft, body: AdoptVolume) -> Outcome:
         name = record.name
     elif state.storage.data_of(body.node_id, name).copy_id:
         node = state.name_of_node(body.node_id)
-        return Rejected(RejectReason.REFUSED, f"node {node} has another volume {name}")
+        return Rejected(
+            RejectReason.REFUSED, f"node {node} already has a different volume named {name}"
+        )
     elif len(unassigned_copies(state)) >= UNASSIGNED_MAX:
-        return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} volumes belong to no job")
+        return Rejected(
+            RejectReason.LIMIT,
+            f"too many volumes are not used by any job (the limit is {UNASSIGNED_MAX})",
+        )
     else:
         put_data(draft, _adopted(draft, body.node_id, name, engine_name))
         # Otherwise the job's application would claim the name, and accept only a new volume.

@@ -72,7 +72,7 @@ from cube.statemachine.handlers.volume_copies import (
 )
 from cube.statemachine.handlers.volumes import prune_copies
 
-TAKES_NO_TASKS = "takes no new tasks"
+TAKES_NO_TASKS = "is not accepting new tasks"
 # The same rule as for volume names in job files.
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")
 _STOP_REASONS = {
@@ -131,11 +131,15 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {request.target}")
     if len(state.storage.active()) >= ACTIVE_OPERATIONS_MAX:
         return Rejected(
-            RejectReason.LIMIT, f"{ACTIVE_OPERATIONS_MAX} volume operations are running"
+            RejectReason.LIMIT,
+            f"too many volume operations are running (the limit is {ACTIVE_OPERATIONS_MAX})",
         )
     is_new = request.as_name or (request.kind is OperationKind.IMPORT and not volume_set.records)
     if is_new and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
-        return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
+        return Rejected(
+            RejectReason.LIMIT,
+            f"too many restored volumes are not used by any job (the limit is {UNASSIGNED_MAX})",
+        )
     if request.kind is OperationKind.FAILOVER and (
         problem := failover_obstacle(state, request, volume_set)
     ):
@@ -171,10 +175,20 @@ def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
     running = [one for node_id in nodes for _, one in active_backups(state, node_id)]
     own = [one.node_id for one in running if not owners.isdisjoint(owners_of_set(state, one))]
     if own.count(volume_set.node_id) >= OWNER_BACKUPS_MAX:
-        return f"{OWNER_BACKUPS_MAX} backups of its job or application are running on its node"
+        return (
+            "too many backups of its job or application are running on its node (the limit is "
+            f"{OWNER_BACKUPS_MAX})"
+        )
     if len(own) >= OWNER_ACTIVE_BACKUPS_MAX:
-        return f"{OWNER_ACTIVE_BACKUPS_MAX} backups of its job or application are running"
-    return f"{ACTIVE_BACKUPS_MAX} backups are running" if len(backups) >= ACTIVE_BACKUPS_MAX else ""
+        return (
+            "too many backups of its job or application are running (the limit is "
+            f"{OWNER_ACTIVE_BACKUPS_MAX})"
+        )
+    return (
+        f"too many backups are running (the limit is {ACTIVE_BACKUPS_MAX})"
+        if len(backups) >= ACTIVE_BACKUPS_MAX
+        else ""
+    )
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
@@ -192,7 +206,7 @@ def _malformed(request: StartVolumeOperation) -> str:
     if not ID_PATTERN.fullmatch(request.id) or not request.names:
         return "an operation needs an id and at least one volume"
     if len(set(request.names)) < len(request.names):
-        return "a volume is named twice"
+        return "a volume is listed more than once"
     is_restore = request.kind is OperationKind.RESTORE
     is_local = request.as_name and request.source == request.target and not request.snapshot
     opens_set_aside = request.set_aside and request.kind is not OperationKind.UNDO
@@ -206,13 +220,15 @@ def _malformed(request: StartVolumeOperation) -> str:
         return "only one volume can be restored under a new name"
     new_name = request.names[0] if request.kind is OperationKind.IMPORT else request.as_name
     if new_name and (not _NAME.fullmatch(new_name) or COPY_SEPARATOR in new_name):
-        return "a volume's name has 2 to 128 letters, digits, dots, dashes and underscores"
+        return (
+            "a volume name must consist of 2 to 128 letters, digits, dots, dashes and underscores"
+        )
     if new_name.startswith(STAGING_PREFIX):
         return f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
     if request.is_automatic and request.kind is not OperationKind.FAILOVER:
-        return "only a failover is automatic"
+        return "only a failover can be automatic"
     if request.kind is OperationKind.BACKUP and request.source != request.target:
-        return "a backup is requested on the node that has the volume"
+        return "a backup must be requested on the node that has the volume"
     if request.kind is OperationKind.MOVE and request.source == request.target:
         return f"volume {request.names[0]} is already on that node"
     return ""
@@ -257,7 +273,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if request.kind is OperationKind.BACKUP:
         return READ_ONLY if state.settings.volumes.is_read_only else ""
     if _relocates(request) and is_tied_to_node(state, volume_set):
-        return f"a group that runs on every node mounts volume {request.names[0]}"
+        return f"volume {request.names[0]} is mounted by a group that runs on every node"
     # A drain waits for one-offs by itself, and would take a refusal as final.
     for task in () if request.as_name or request.for_drain else tasks_of_set(state, volume_set):
         if task.one_off and not task.ended:
@@ -268,7 +284,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if name := _taken_name(state, request):
         return f"node {target.name} already has a volume {name}"
     if name := _mounted_everywhere(state, written_names(request)):
-        return f"a group that runs on every node mounts volume {name}"
+        return f"volume {name} is mounted by a group that runs on every node"
     return ""
 
 

@@ -337,7 +337,9 @@ def _recover_copy(draft: Draft, body: RelocateVolume) -> Rejected | None:
         volume_copies.hand_over(draft, body.name, body.node_id, body.to)
     elif present.copy_id != lost.copy_id:
         node = draft.base.name_of_node(body.to)
-        return Rejected(RejectReason.REFUSED, f"node {node} has another volume {body.name}")
+        return Rejected(
+            RejectReason.REFUSED, f"node {node} already has a different volume named {body.name}"
+        )
     return None
 
 
@@ -371,7 +373,7 @@ def moved_volumes(draft: Draft, job: Job, spec: JobSpec, stable: int) -> Rejecte
             if common:
                 return Rejected(
                     RejectReason.REFUSED,
-                    f"{job.name}/{name} cannot change between count and everywhere with the data of volume "
-                    f"{common[0]}: give the volume another name, or remove the job first",
+                    f"{job.name}/{name} cannot switch between count and everywhere while volume "
+                    f"{common[0]} has data; use a different volume name, or remove the job first",
                 )
     return None

@@ -10,7 +10,6 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.model.cluster import NodeFacts
 from cube.model.commands import Body, RegisterNode
-from cube.model.diagnostics.wording import reworded
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import NodeRegistered, Rejected
 from cube.ports.cluster import Proposed
@@ -101,7 +100,7 @@ class Registration:
                 self._registered.set()
                 return True
             case Rejected(reason=reason, message=message):
-                _log.error("registration_refused reason=%s message=%s", reason, reworded(message))
+                _log.error("registration_refused reason=%s message=%s", reason, message)
                 return False
             case outcome:
                 raise AssertionError(f"a registration cannot end as {outcome!r}")

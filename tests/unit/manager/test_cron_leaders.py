@@ -127,5 +127,5 @@ def test_cron_run_starts_exactly_once_when_the_leader_changes_just_as_the_run_is
     assert minutes == [0, 1, 2, 3, 6, 7]
     assert [run.status.value for run in runs] == ["completed"] * 4 + ["missed"] + ["completed"] * 2
     missed = runs[4]
-    assert (missed.count, missed.message) == (2, "nobody led when they were due")
+    assert (missed.count, missed.message) == (2, "there was no leader when they were due")
     assert all(run.started_at_ms - run.scheduled_at_ms < 6_000 for run in runs[:4])

@@ -205,7 +205,7 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
         cluster.settle()
     assert cluster.run_summaries() == [(1, "running", 1), (0, "skipped", 3)]
     assert cluster.runs[-1].scheduled_at_ms == cluster.now_ms
-    assert cluster.runs[-1].message == "run 1 has not ended, and overlap is forbid"
+    assert cluster.runs[-1].message == "run 1 is still active, and overlap is set to forbid"
     (waiting,) = explain(cluster.state, cluster.now_ms, "nightly")
     assert "skipped if run 1 is still active (overlap: forbid)" in waiting.summary
     assert waiting.reasons[0].message.startswith("3 scheduled runs were skipped")
@@ -242,7 +242,7 @@ def test_overlap_policy_replace_starts_new_tasks_only_after_the_old_run_stops() 
     cluster.settle()
     _, new = cluster.state.tasks_under(cluster.job)
     assert (new.state, new.live) == ("running", True)
-    assert cluster.runs[0].message == "a younger run replaced it"
+    assert cluster.runs[0].message == "replaced by a newer run"
     assert not cluster.runs[0].active
 
 
@@ -262,8 +262,8 @@ def test_only_the_latest_overdue_cron_run_starts_after_an_outage_and_the_rest_ar
     assert cluster.run_summaries() == [(0, "missed", 17), (1, "running", 1)]
     missed, run = cluster.runs
     assert (missed.scheduled_at_ms, run.scheduled_at_ms) == (latest_ms - 10 * MINUTE_MS, latest_ms)
-    assert missed.message == "nobody led when they were due"
-    assert run.message == "began 5m after it was due"
+    assert missed.message == "there was no leader when they were due"
+    assert run.message == "started 5m late"
     cluster.finish(1)
     assert cluster.plan().command is None
 
@@ -404,12 +404,12 @@ def test_overlap_policy_also_applies_to_manual_runs() -> None:
     cluster.do(c.TriggerJob("nightly"))
     assert (
         trigger_rejection(cluster, "nightly")
-        == "nightly: run 1 has not ended, and overlap is forbid"
+        == "nightly: run 1 is still active, and overlap is set to forbid"
     )
     cluster.submit(nightly("0 0 1 1 *", overlap=Overlap.REPLACE))
     for _ in range(RUNS_ACTIVE_MAX - 1):
         cluster.do(c.TriggerJob("nightly"))
-    assert "the most there may be" in trigger_rejection(cluster, "nightly")
+    assert "which is the limit" in trigger_rejection(cluster, "nightly")
     cluster.settle()
     assert cluster.run_summaries()[-1] == (RUNS_ACTIVE_MAX, "running", 1)
     assert len([run for run in cluster.runs if run.active]) == 1

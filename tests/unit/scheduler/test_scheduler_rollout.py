@@ -176,7 +176,7 @@ def test_newer_version_supersedes_a_rollout_and_the_last_healthy_version_stays_t
     cluster.submit(web(update=START_FIRST, command=("three",)))
     found = cluster.state.jobs[cluster.state.job_names["web"]]
     assert found.deployments[-2].status is DeploymentStatus.FAILED
-    assert found.deployments[-2].message == "superseded by version 3"
+    assert found.deployments[-2].message == "replaced by v3"
     assert found.deployments[-1].from_version == 1
     cluster.roll()
     assert versions(cluster) == [3, 3, 3]

@@ -112,7 +112,7 @@ def test_another_job_cannot_take_an_ingress_route_until_the_owning_job_is_delete
     cluster.submit(job("shop", {"web": web("shop.org", "a.org/x")}))
     outcome = cluster.submit(job("blog", {"web": web("blog.org", "a.org/x/")}))
     assert isinstance(outcome, Rejected)
-    assert outcome.message == "groups.web.ingress: a.org/x leads to job shop already"
+    assert outcome.message == "groups.web.ingress: a.org/x is already used by job shop"
     assert isinstance(cluster.submit(job("blog", {"web": web("a.org")})), JobAccepted)
     cluster.do(c.StopJob("shop"))
     assert isinstance(cluster.submit(job("news", {"web": web("shop.org")})), Rejected)

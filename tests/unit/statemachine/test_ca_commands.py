@@ -69,9 +69,15 @@ def test_ca_rotation_phases_advance_in_order_and_wait_for_every_node(machine: Ma
     assert machine.do(BEGIN) == Done()
     assert machine.state.trust.join_token_hash == b""
     report_keys(machine, keys(OLD, NEW), "a")
-    assert rejection_message(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
+    assert (
+        rejection_message(end(machine, RotationPhase.SPREAD))
+        == "node b has not reached this phase yet"
+    )
     _ = machine.do(c.SetNodeStatus(machine.term, facts("b").id, NodeStatus.DOWN))
-    assert rejection_message(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
+    assert (
+        rejection_message(end(machine, RotationPhase.SPREAD))
+        == "node b has not reached this phase yet"
+    )
     report_keys(machine, keys(OLD, NEW), "b")
     assert end(machine, RotationPhase.SPREAD) == Done()
     assert end(machine, RotationPhase.SPREAD) == Done(changed=False)
@@ -182,7 +188,7 @@ def test_second_ca_rotation_is_rejected_while_one_is_in_progress(
     _ = machine.do(BEGIN)
     assert "already" in rejection_message(machine.do(again))
     advance_to_reseal(machine)
-    assert "all nodes have" in rejection_message(machine.do(replacing))
+    assert "all nodes already have" in rejection_message(machine.do(replacing))
 
 
 def test_ca_rotation_is_rejected_in_a_cluster_without_a_ca() -> None:

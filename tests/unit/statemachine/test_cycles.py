@@ -68,7 +68,7 @@ def test_dependency_cycle_across_jobs_is_rejected_with_its_path(
     found = submit_all(*specs)
     assert found is not None
     assert found.reason is RejectReason.REFUSED
-    assert found.message == f"depends_on would be a cycle: {path}"
+    assert found.message == f"depends_on would create a cycle: {path}"
 
 
 @pytest.mark.parametrize(
@@ -112,5 +112,5 @@ def test_job_with_too_many_transitive_dependencies_is_rejected(
     head = dependent_job("head", g="j0/g0")
     outcome = machine.do(c.SubmitJob(head, JobId("head"), specs_bytes_max=1 << 30))
     assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.LIMIT
-    assert "wait for more than 50 others" in outcome.message
+    assert "depend on more than 50 other groups" in outcome.message
     assert isinstance(machine.submit(head), JobAccepted)

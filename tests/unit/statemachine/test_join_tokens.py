@@ -224,7 +224,7 @@ def test_security_events_name_the_actor_and_the_token() -> None:
     me = "by token:00000000 (operator, for me)"
     assert events == [
         ("join_token_created", ID, me),
-        ("join_token_used", ID, "let in node id-n2, by node n1"),
+        ("join_token_used", ID, "admitted node id-n2, by node n1"),
         ("join_token_rotated", join_token_id(OTHER), me),
         ("join_token_removed", join_token_id(OTHER), me),
         ("token_created", "22222222", f"viewer, {me}"),

@@ -31,7 +31,7 @@ def test_feature_level_rises_once_all_nodes_support_it_and_never_falls() -> None
     register(machine, "b", NEXT)
     outcome = machine.do(c.RaiseLevel(NEXT))
     assert isinstance(outcome, Rejected)
-    assert outcome.message == f"level {NEXT} is not known to a"
+    assert outcome.message == f"level {NEXT} is not supported by a"
     register(machine, "a", NEXT)
     assert machine.do(c.RaiseLevel(NEXT)) == Done()
     assert machine.do(c.RaiseLevel(LEVEL)) == Done(changed=False)

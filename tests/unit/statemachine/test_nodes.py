@@ -112,10 +112,10 @@ def test_cordon_and_drain_events_describe_the_effect_on_the_node() -> None:
         assert isinstance(event, NodeEvent)
         reported.append((event.kind, event.eligible, event.draining, event.message))
     assert reported == [
-        ("eligibility", False, False, "takes no new tasks"),
-        ("drain", False, True, "its tasks move to other nodes"),
+        ("eligibility", False, False, "is not accepting new tasks"),
+        ("drain", False, True, "moving its tasks to other nodes"),
         ("drain", False, False, "ended"),
-        ("eligibility", True, False, "takes new tasks again"),
+        ("eligibility", True, False, "is accepting new tasks again"),
     ]
 
 
@@ -226,7 +226,7 @@ def test_node_cannot_be_removed_while_a_singleton_task_may_still_run_on_it() -> 
     machine.now_ms += 10_000
     outcome = machine.do(c.RemoveNode(N1))
     assert isinstance(outcome, Rejected)
-    assert "one.g.0 may still run on n1" in outcome.message
+    assert "one.g.0 may still be running on n1" in outcome.message
     machine.now_ms += 60_000
     assert machine.do(c.RemoveNode(N1)) == Done()
 

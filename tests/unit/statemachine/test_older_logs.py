@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
 
+import msgspec
 import pytest
 
+from cube.cluster.state_digests import DIGEST_LEVEL
 from cube.model import commands as c
+from cube.model.encoding import codec
+from cube.model.encoding.content import content
 from cube.statemachine.content import content_digest
-from cube.statemachine.snapshot import differences, digest, load
+from cube.statemachine.snapshot import differences, dump_slices, load
 from tests.property import histories, outside_services
 from tests.releases.recording import read, record
 from tests.releases.supported import RELEASES
@@ -28,16 +33,12 @@ def test_replaying_logs_of_earlier_releases_reproduces_their_snapshots(log: Path
     for history in read(log):
         state = history.replayed()
         saved = load(bytes.fromhex(history.dump))
-        found = differences(state, saved)
-        assert found == [], (
-            "apply makes another state of an older log, and nodes of two versions would differ: "
-            "below the level of the new rule, `draft.level` has to lead to the old one"
+        assert content_digest(state) == content_digest(saved), (
+            "nodes of two releases would diverge; check `draft.level` before using a new rule",
+            differences(state, saved),
         )
-        assert state == saved
-        assert digest(state) == digest(saved)
-        assert history.digest == content_digest(state), (
-            "nodes of that release tell another digest of the same state, as if it differed"
-        )
+        if saved.level >= DIGEST_LEVEL:
+            assert history.digest == content_digest(state), "the digest's definition has changed"
         assert violations(state) == violations(saved) == []
 
 
@@ -49,6 +50,32 @@ def test_logs_of_earlier_releases_cover_every_part_of_the_state(log: Path) -> No
         assert any(getattr(state, field) for state in saved), field
     assert any(state.trust.tokens for state in saved)
     assert any(job.cron is not None for state in saved for job in state.jobs.values())
+
+
+def strings_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from strings_in(item)
+
+
+@pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
+def test_digest_covers_no_sentence_that_apply_wrote(log: Path) -> None:
+    sentences: set[str] = set()
+    for history in read(log):
+        commands = [codec.decode_command(bytes.fromhex(data)) for *_, data in history.entries]
+        given = msgspec.msgpack.encode(commands)
+        hashed: list[object] = []
+
+        def collect(value: object, hashed: list[object] = hashed) -> bytes:
+            hashed.append(content(value))
+            return b""
+
+        list(dump_slices(history.replayed(), collect))
+        texts = (text for text in strings_in(hashed) if " " in text)
+        sentences.update(text for text in texts if text.encode() not in given)
+    assert sentences == set(), "declare the fields that hold these as Prose"
 
 
 def test_recording_generated_command_logs_twice_produces_identical_files(tmp_path: Path) -> None:

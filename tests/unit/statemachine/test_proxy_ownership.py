@@ -105,7 +105,7 @@ def test_proxy_image_pushed_by_a_deployer_is_never_trusted_with_tls_private_keys
     cluster.do(push("team/caddy"), actor=DEPLOYER)
     outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
     assert isinstance(outcome, Rejected)
-    assert "no operator has pushed its image team/caddy:2" in outcome.message
+    assert "its image team/caddy:2 must come from an operator" in outcome.message
     with without_proxy_ownership():
         cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
     proxy = cluster.state.jobs[JobId("proxy")]

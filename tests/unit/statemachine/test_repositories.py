@@ -251,9 +251,12 @@ def test_push_is_rejected_when_the_repository_or_image_or_blob_limit_is_reached(
         push(machine, number, str(number), keep=9)
         run(machine, f":{number}", f"job{number}")
     assert (
-        rejection_message("shop/api", "1", image(1)) == "the cluster has 1 repositories, its limit"
+        rejection_message("shop/api", "1", image(1))
+        == "the cluster has reached the limit of 1 repositories"
     )
-    assert rejection_message("shop/web", "4", image(4)) == "shop/web has 3 images, its limit"
+    assert (
+        rejection_message("shop/web", "4", image(4)) == "shop/web has reached the limit of 3 images"
+    )
     assert "would have more than 5 blobs" in rejection_message("shop/web", "3", image(3, 4, 5, 6))
     for number in (1, 2, 3):
         machine.do(c.DeleteJob(f"job{number}"))

@@ -7,7 +7,9 @@ import enum
 import msgspec
 
 from cube.model import commands as c
-from cube.model.ids import NodeId
+from cube.model.cluster import RememberedOutcome
+from cube.model.ids import CommandId, NodeId
+from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import Snapshot, differences, digest, dump, load
 from tests.support.builders import Machine, job
@@ -59,6 +61,18 @@ def test_state_hash_ignores_fields_that_have_their_default_value() -> None:
     assert digest_with(Newer("b")) != older
     nested = digest_with(Newer("a", more=(Older("b", "c"),)))
     assert nested not in (older, digest_with(Newer("a", more=(Older("b"),))))
+
+
+def test_state_hash_ignores_the_message_of_a_rejection_but_not_its_code() -> None:
+    def digest_with(reason: RejectReason, message: str) -> str:
+        state = Machine().state
+        outcome = RememberedOutcome(state.outcome_next, "", 1, Rejected(reason, message))
+        outcomes = state.outcomes.set(CommandId("rejected"), outcome)
+        return content_digest(msgspec.structs.replace(state, outcomes=outcomes))
+
+    original = digest_with(RejectReason.REFUSED, "old words")
+    assert digest_with(RejectReason.REFUSED, "new words") == original
+    assert digest_with(RejectReason.LIMIT, "old words") != original
 
 
 def test_state_diff_names_the_fields_and_keys_where_two_states_differ() -> None:

@@ -55,7 +55,7 @@ def test_spec_over_the_total_size_limit_is_rejected_with_advice() -> None:
     before = machine.state.jobs
     outcome = submit(machine, large("d"))
     assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.LIMIT
-    assert "39.1 KiB is the limit: remove jobs" in outcome.message
+    assert "the limit is 39.1 KiB; remove unused jobs" in outcome.message
     assert machine.state.jobs is before
     assert isinstance(submit(machine, job("small")), JobAccepted)
     machine.do(c.DeleteJob("a"))
@@ -138,5 +138,8 @@ def test_cron_run_is_skipped_if_pruning_old_runs_cannot_make_it_fit_the_spec_siz
     submit(cluster, spec, limit=LIMIT)
     cluster.after(HOUR_MS)
     assert [(run.run, run.status) for run in cluster.runs] == [(0, RunStatus.SKIPPED)]
-    assert cluster.runs[0].message == "the specs of all jobs take 39.1 KiB, their limit"
+    assert (
+        cluster.runs[0].message
+        == "the total size of all job specs has reached the limit of 39.1 KiB"
+    )
     check(cluster)

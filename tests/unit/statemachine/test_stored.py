@@ -326,11 +326,13 @@ def test_job_rollback_restores_the_old_secret_version_or_fails_if_the_secret_was
     assert_rejected(
         machine.do(c.RollBackJob("web", 2)),
         RejectReason.REFUSED,
-        "version 2 of web uses version 2 of secret db, which is gone",
+        "web v2 uses version 2 of secret db, which has been removed",
     )
     # A new secret with the same name does not satisfy references to the removed one.
     assert put(machine, "new") == StoredAccepted(SECRET, "db", 3, True)
-    assert_rejected(machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED, "which is gone")
+    assert_rejected(
+        machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED, "which has been removed"
+    )
 
 
 def test_starting_a_stopped_job_picks_up_the_newest_secret_version() -> None:

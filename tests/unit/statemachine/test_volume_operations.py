@@ -161,9 +161,9 @@ def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
         ("backup", "a", "a", (), "", "at least one volume"),
         ("restore", "a", "a", ("data", "data"), "", "named twice"),
         ("restore", "a", "a", ("data",), "logs", "already has a volume logs"),
-        ("restore", "a", "a", ("data",), "x.cube-y", "a volume's name has"),
+        ("restore", "a", "a", ("data",), "x.cube-y", "a volume name must"),
         ("restore", "a", "a", ("data",), "cube-staging-id-a-x", "are reserved"),
-        ("restore", "a", "a", ("data",), "x" * 129, "a volume's name has"),
+        ("restore", "a", "a", ("data",), "x" * 129, "a volume name must"),
     ],
 )
 def test_operation_is_rejected_when_its_request_is_wrong(
@@ -359,7 +359,7 @@ def test_recovery_is_rejected_when_it_would_change_the_copy_of_another_job() -> 
     complete(cluster, "restore", "a", "a")
     remove_node(cluster, "a")
     outcome = cluster.do(RelocateVolume("data", node_id(cluster, "a"), cluster.node("b")))
-    assert refusal(outcome) == "node b has another volume data"
+    assert refusal(outcome) == "node b already has a different volume named data"
 
 
 def test_volume_recovered_as_empty_leaves_no_record_of_its_copy() -> None:

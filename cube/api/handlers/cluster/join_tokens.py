@@ -16,9 +16,8 @@ from cube.api.handlers.tokens import check_description, lifetime_ms
 from cube.api.render import rfc3339
 from cube.model import commands
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.wording import reworded
 from cube.model.outcome import Done
-from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord, join_token_id
+from cube.model.security.join_tokens import JoinTokenRecord, join_token_id
 from cube.model.security.trust import format_join_token, secret_hash
 from cube.model.views.access import JoinTokenMade, JoinTokenView, TokenChanged
 from cube.model.views.answers import Page
@@ -54,7 +53,7 @@ def _view(state: ClusterState, token: JoinTokenRecord, now_ms: int) -> JoinToken
     return JoinTokenView(
         id=token.id,
         status=status,
-        description=reworded(PERMANENT) if token.description == PERMANENT else token.description,
+        description=token.description,
         created_at=rfc3339(token.created_at_ms),
         created_by=token.made_by,
         expires_at=rfc3339(token.expires_at_ms),

@@ -17,7 +17,6 @@ from cube.api.slots import count_everywhere
 from cube.model import commands, exposure
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentAction, deployment_id, parse_deployment_id
-from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.phrases import listing_hint
 from cube.model.task import Task
@@ -135,7 +134,7 @@ def deployment_view(
     due_ms = None
     if is_newest and not awaits:
         due_ms = deadline_ms(job, progress_ms(state, job, tasks))
-    message = ": ".join(reworded(part) for part in (deployment.cause, deployment.message) if part)
+    message = ": ".join(part for part in (deployment.cause, deployment.message) if part)
     return DeploymentView(
         id=deployment_id(job.name, deployment.version),
         job=job.name,

@@ -273,9 +273,9 @@ def test_committed_audit_records_are_published_as_human_readable_events() -> Non
         "deployer",
     )
     assert signalled.message.endswith(
-        "(deployer, for CI) from 10.0.0.9; 3 more writes only counted"
+        "(deployer, for CI) from 10.0.0.9; 3 more writes not logged individually"
     )
     assert (counted.kind, counted.message) == (
         "counted",
-        "9 more writes only counted, by anonymous",
+        "9 more writes not logged individually, by anonymous",
     )

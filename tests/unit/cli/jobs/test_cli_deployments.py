@@ -16,7 +16,6 @@ from cube.cli.job_state import rollout_summary
 from cube.cli.waiting import rollout
 from cube.cli.waiting.rollout import Watch
 from cube.compose.terms import to_compose_terms
-from cube.model.diagnostics.wording import reworded
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
@@ -270,7 +269,7 @@ def test_run_command_stops_waiting_when_canaries_await_manual_promotion() -> Non
             "j v2 failed; rolled back to v1",
         ),
         (
-            [{"status": "failed", "message": "superseded by version 3"}],
+            [{"status": "failed", "message": "replaced by v3"}],
             {"version": 3},
             "superseded by v3",
         ),
@@ -343,7 +342,7 @@ def test_rollback_is_mentioned_only_once_in_the_error() -> None:
     """The API rewords the part of the deployment's message that mentions the rollback. The CLI must
     recognize and remove that wording, because it reports the rollback itself.
     """
-    message = reworded("j.g.0 failed: exited with code 3; version 1 is back")
+    message = "j.g.0 failed: exited with code 3; rolled back to v1"
     with pytest.raises(CommandError) as raised:
         watch(Agent({"status": "rolled_back", "message": message}))
     assert str(raised.value) == "j v2 failed; rolled back to v1"
