@@ -48,6 +48,7 @@ from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.spelling import Spelling
 from cube.model.storage.bundles import bundles_in
 from cube.model.storage.operations import VolumeSettings
 from cube.model.storage.state import NO_STORAGE, Storage
@@ -360,6 +361,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def spec(self) -> JobSpec:
         return self.versions[-1].spec
+
+    @property
+    def spelling(self) -> Spelling:
+        return self.spec.spelling(self.versions[-1].format)
 
     @property
     def deployment(self) -> Deployment | None:

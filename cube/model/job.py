@@ -15,6 +15,7 @@ import msgspec
 from cube.model.autoscaling import Autoscale
 from cube.model.middlewares import Middleware
 from cube.model.resources import Resources
+from cube.model.spelling import Spelling
 
 # maximum length of a DNS label, since these names are used in host and container names
 NAME_CHARS_MAX = 63
@@ -590,6 +591,11 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
     external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
     confidential: tuple[str, ...] = ()  # see cube.model.security.variables
+
+    def spelling(self, format_: str) -> Spelling:
+        """Return the names that this job's keys have in a file of the given format."""
+        aliases = {name: group.aliases for name, group in self.groups.items()}
+        return Spelling(format_, self.name, aliases)
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""
