@@ -60,10 +60,6 @@ install() {
   echo "Installing Cube and its dependencies, which takes up to a minute …" >&2
   # An interrupted pip may leave half a package that counts as installed, so start over next time.
   trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
-  # Until 0.3.0, the distribution was called cube. Both would own the same files.
-  if compgen -G "$VENV/lib/*/site-packages/cube-*.dist-info" >/dev/null; then
-    "$BIN/python" -m pip uninstall -qq --yes cube
-  fi
   "$BIN/python" -m pip install -qq --no-compile --disable-pip-version-check \
     --constraint "$ROOT/scripts/constraints.txt" --editable "$ROOT[agent${extra:+,$extra}]" ||
     lack "the packages could not be installed" "read pip's message above, and check the network connection"

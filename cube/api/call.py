@@ -52,7 +52,6 @@ from cube.model.derived import Derived
 from cube.model.diagnostics.forecast import Forecast
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId
-from cube.model.levels import TOKENS_LEVEL
 from cube.model.logins import ReadSecret
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, NameKind
@@ -335,8 +334,7 @@ class Api:
         """Have a token's use written to the log, unless some node has done that lately."""
         state = self.cluster.state()
         token = state.trust.tokens.get(token_id)
-        is_due = token is not None and self.now_ms() - token.used_at_ms >= TOKEN_USE_STEP_MS
-        if is_due and state.level >= TOKENS_LEVEL:
+        if token is not None and self.now_ms() - token.used_at_ms >= TOKEN_USE_STEP_MS:
             self.note_use(token_id)
 
 

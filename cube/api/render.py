@@ -140,7 +140,7 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.reason,
         version.digests,
         name_of(state, version.actor),
-        tuple(map(advice_of(job), exposure.notices(job.spec, version.spec, state.level))),
+        tuple(map(advice_of(job), exposure.notices(job.spec, version.spec))),
     )
 
 

@@ -73,14 +73,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
 
     def attention(self, job: str = "") -> AttentionView:
         """List the problems of the cluster, or those that concern one job."""
-        try:
-            return self._get("/v1/attention", AttentionView, given(job=job))
-        except ApiProblem as problem:
-            if problem.code != "unknown_parameter":
-                raise
-        # An agent of release 0.3.0 cannot filter the list.
-        items = self._get("/v1/attention", AttentionView).items
-        return AttentionView(tuple(one for one in items if one.subject == job), 0)
+        return self._get("/v1/attention", AttentionView, given(job=job))
 
     def is_alive(self) -> bool:
         """Return True if the agent's liveness check passes. Raise NoAgent if it is unreachable."""
@@ -330,18 +323,13 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         origin: str = "",
         project: str = "",
         inputs_changed: bool = False,
-    ) -> PreparedJob | None:
-        """Return what to ask before submitting a job, or None if the agent is too old to tell.
+    ) -> PreparedJob:
+        """Return what to ask before submitting a job.
 
         With `project`, the nodes are searched for the data of that Docker Compose project.
         """
         query = given(origin=origin, project=project, inputs_changed="1" if inputs_changed else "")
-        try:
-            return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
-        except ApiProblem as problem:
-            if problem.code not in ("no_route", "method_not_allowed"):
-                raise
-            return None
+        return self._plan("/v1/jobs/prepare", PreparedJob, data, content_type, query)
 
     def delete_job(self, name: str) -> JobChanged:
         return self._write("DELETE", _job(name), JobChanged)
@@ -424,7 +412,7 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         time_limit: str | None = None,
     ) -> TaskView:
         body = {"command": command, "entrypoint": entrypoint, "slot": slot, "attach": attach}
-        if time_limit is not None:  # older agents reject the field
+        if time_limit is not None:
             body["time_limit"] = time_limit
         return self._write_json("POST", _job(job, "/tasks"), TaskView, {"group": group, **body})
 

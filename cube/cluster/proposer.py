@@ -100,7 +100,6 @@ class Proposer:
             return Proposed(Rejected(RejectReason.REFUSED, usable), 0)
         id_ = command_id or CommandId(self._new_command_id())
         data = encode_command(Command(id_, usable, actor, digest, notes))
-        # Below the level that allows compression, no job is this large.
         if isinstance(usable, SubmitJob) and len(data) > 2 * PLAIN_JOB_BYTES_MAX:
             data = await asyncio.to_thread(compress_command, data)
         if len(data) > ENTRY_BYTES_MAX:

@@ -37,8 +37,8 @@ from cube.model.checkouts import Checkout
 from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
+    MOUNTS_MAX,
     NETWORK_FS_TYPES,
-    OLD_MOUNTS_MAX,
     JobSpec,
     MountSpec,
     MountType,
@@ -215,7 +215,7 @@ def _has_many_files(reading: Reading) -> bool:
     """Return True if the files would take many of a group's mounts, or much of the cluster's store."""
     sizes = [len(value.data) for value in reading.to_store.values()]
     fills_store = len(sizes) > NAMES_MAX // 4 or sum(sizes) > STORE_BYTES_MAX // 4
-    return fills_store or any(len(mounts) > OLD_MOUNTS_MAX for _, mounts in reading.mounts())
+    return fills_store or any(len(mounts) > MOUNTS_MAX // 8 for _, mounts in reading.mounts())
 
 
 def _classified(reading: Reading, value: ValueToStore) -> ValueToStore:

@@ -262,7 +262,6 @@ MOUNT = Section(
     Key(
         "copy_to",
         type=Text(),
-        # Omit the `copy_to` key unless it is set, because older agents reject the key.
         applies=lambda mount: mount.copy_to,
         help="`secret`, `config`, `files`: the `target` of a volume. The file is copied into that volume, "
         "where the task can modify it, and is copied again when its value changes.",
@@ -309,7 +308,6 @@ MOUNT = Section(
         "for a tmpfs and for a read-only file that all users can read.",
         example="101",
     ),
-    # The following keys are omitted unless they are set, because older agents reject them.
     Key(
         "fs_type",
         type=Text(),

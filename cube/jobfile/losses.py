@@ -24,7 +24,7 @@ def removed_groups(job: JobView, groups: Mapping[str, object]) -> list[str]:
     return [name for name, one in sorted(job.groups.items()) if name not in groups and one.count]
 
 
-def signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, object]) -> list[str]:
+def _signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, object]) -> list[str]:
     """Return any evidence that a submission with this origin and these groups is another job."""
     signs = []
     if origins_differ(job.origin, origin):
@@ -62,7 +62,7 @@ def prepare(
         job=job,
         signs_of_other_job=()
         if is_harmless
-        else tuple(signs_of_unrelated_job(job, origin, new.groups)),
+        else tuple(_signs_of_unrelated_job(job, origin, new.groups)),
         losses=(
             *removals(old, new, only_whole=True),
             *reverted_edits(job.edits, old, new),

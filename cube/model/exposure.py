@@ -15,20 +15,15 @@ import enum
 from collections.abc import Iterator
 
 import msgspec
-from msgspec.structs import replace
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
-from cube.model.levels import SINCE
 from cube.model.middlewares import guards_of
 from cube.model.network.ingress import site_name, site_port
 from cube.model.parsing.addresses import is_loopback
 from cube.model.phrases import WRITE_ANY_PORT
 from cube.model.protection import removals
 from cube.model.task import Task
-
-# Below this level, most ports without `host` or `publish` were public. See `with_any_ports`.
-PRIVATE_PORTS_LEVEL = SINCE["PortSpec.any_host"]
 
 
 class Way(enum.Enum):
@@ -64,12 +59,10 @@ class Opening(msgspec.Struct, frozen=True, gc=False):
         return mine.target == theirs.target if mine.target else self.name == other.name
 
 
-def openings(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> list[Opening]:
-    """Return everything that the group exposes in a cluster at this feature level."""
+def openings(group: GroupSpec | None) -> list[Opening]:
+    """Return everything that the group exposes."""
     if group is None:
         return []
-    if level < PRIVATE_PORTS_LEVEL:
-        group = _with_any_ports(group)
     found = []
     for name, port in sorted(group.ports.items()):
         if port.publish and not port.address:
@@ -128,9 +121,7 @@ def public_ports_of(state: ClusterState, task: Task) -> dict[str, int]:
     if job is None or not task.ports:
         return {}
     newest = newest_group(state.jobs.get(job.parent, job), task.group)
-    return public_host_ports(
-        openings(job.group_of(task), state.level), openings(newest, state.level)
-    )
+    return public_host_ports(openings(job.group_of(task)), openings(newest))
 
 
 def serving_port(own: list[Opening], wanted: Opening) -> Opening | None:
@@ -146,39 +137,18 @@ def serving_port(own: list[Opening], wanted: Opening) -> Opening | None:
     )
 
 
-def loopback_ports(group: GroupSpec | None, level: int = PRIVATE_PORTS_LEVEL) -> set[str]:
+def loopback_ports(group: GroupSpec | None) -> set[str]:
     """Return the ports that a container outside the task network must bind to loopback.
 
     Cube's firewall does not protect such a container. A site's port is not among them, because the
     proxies have no other way to reach it.
     """
-    if group is None or group.driver is not DriverName.DOCKER or level < PRIVATE_PORTS_LEVEL:
+    if group is None or group.driver is not DriverName.DOCKER:
         return set()
     return group.ports.keys() - {opening.name for opening in openings(group)}
 
 
-def with_any_ports(spec: JobSpec) -> JobSpec:
-    """Return a spec from below PRIVATE_PORTS_LEVEL with `host = "any"` wherever that was implied."""
-    groups = {name: _with_any_ports(group) for name, group in spec.groups.items()}
-    return spec if groups == spec.groups else replace(spec, groups=groups)
-
-
-def _with_any_ports(group: GroupSpec) -> GroupSpec:
-    def is_implied(name: str, port: PortSpec) -> bool:
-        if port.host or port.publish or is_on_host(group):
-            return False
-        if port.address:
-            return not is_loopback(port.address)
-        return not group.internal and not (group.ingress and name == site_port(group))
-
-    ports = {
-        name: replace(port, any_host=True) if is_implied(name, port) else port
-        for name, port in group.ports.items()
-    }
-    return replace(group, ports=ports)
-
-
-def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
+def notices(old: JobSpec, new: JobSpec) -> list[str]:
     """Return a `path: message` sentence for everything that `new` exposes and `old` does not.
 
     Ports that become private although the file still names them follow, because a file that was
@@ -187,7 +157,7 @@ def notices(old: JobSpec, new: JobSpec, level: int) -> list[str]:
     opened, closed = removals(old, new), []
     for name, group in sorted(new.groups.items()):
         former = old.groups.get(name)
-        before, after = openings(former, level), openings(group, level)
+        before, after = openings(former), openings(group)
         if is_on_host(group) and not (former and is_on_host(former)):
             opened.append(
                 f"groups.{name}: exposes every port that the tasks listen on, because they "

@@ -20,7 +20,7 @@ from cube.model.spelling import Spelling
 # maximum length of a DNS label, since these names are used in host and container names
 NAME_CHARS_MAX = 63
 JOB_BYTES_MAX = 4 << 20  # an encoded spec, which must fit in one log entry once it is compressed
-PLAIN_JOB_BYTES_MAX = 256 * 1024  # the limit of 0.3.0, and of everything but variables
+PLAIN_JOB_BYTES_MAX = 256 * 1024  # the limit for everything but variables
 # Total encoded size of all job versions; enough for ten thousand typical jobs with five versions
 # each.
 SPECS_BYTES_MAX = 64 << 20
@@ -41,7 +41,6 @@ PIDS_MAX = 4_194_304
 PIDS_UNLIMITED = PIDS_MAX - 1
 MOUNTS_MAX = 512  # maximum number of mounts per group; a project's writable path takes two
 ANONYMOUS_VOLUMES_MAX = 64  # maximum number of anonymous volumes per task
-OLD_MOUNTS_MAX = 64  # the limit of 0.3.0
 ENV_MAX = 10_000  # maximum number of environment variables per group
 ENV_BYTES_MAX = 512 * 1024  # maximum total size of a group's variable names and values
 ENV_VALUE_CHARS_MAX = 64 * 1024

@@ -16,11 +16,9 @@ from typing import NamedTuple
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, NodeId
 from cube.model.images.references import digest_in
-from cube.model.levels import SINCE
 from cube.model.reasons import StopReason
 from cube.model.task import NextImage, Task
 
-PULLS_LEVEL = SINCE["ReportImage"]
 # The reasons for stopping a task that wait for the image of its replacement.
 STOPS_AFTER_PULL = frozenset(
     {StopReason.UPDATE, StopReason.DRAIN, StopReason.NOT_ELIGIBLE, StopReason.GROUP_REMOVED}
@@ -48,7 +46,7 @@ def wanted_pull(state: ClusterState, task: Task) -> Pull | None:
 
 def awaits_image(state: ClusterState, job: Job, task: Task) -> bool:
     """Return True if the task serves, and its node has yet to pull the image that replaces it."""
-    if task.version == job.version or not (task.live and task.serving) or state.level < PULLS_LEVEL:
+    if task.version == job.version or not (task.live and task.serving):
         return False
     deployment, group = job.deployment, job.spec.groups.get(task.group)
     if deployment is None or deployment.holds or group is None or not group.image:

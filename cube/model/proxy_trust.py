@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.images.repository import split_own
-from cube.model.levels import OLDEST_LEVEL, spec_for_level
-from cube.model.network.ingress import INGRESS_JOB, ingress_job
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.trust import TokenRole, TrustState
 
 RESERVED = (
@@ -25,15 +24,13 @@ def is_operator(trust: TrustState, actor: str) -> bool:
 def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
     """Return True if an operator or the leader chose this version's spec and images.
 
-    Versions created before feature level 4 have no `approved` flag, so they are judged by the job's
-    history.
+    An upgraded cluster may still run a version from before the `approved` flag existed. Such a
+    version is judged by the job's history.
     """
     if version.approved:
         return True
     if untrusted_image(state, version):
         return False
-    if version.spec == spec_for_level(ingress_job(state.settings.ingress.source), OLDEST_LEVEL):
-        return True
     return any(
         other.spec == version.spec and _is_by_operator(state, other) for other in job.versions
     )

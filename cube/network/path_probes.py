@@ -16,7 +16,6 @@ from cube.network.core.probing import PathMtu, broken_paths, count_misses, next_
 from cube.network.core.values import NodeNetwork
 
 ROUND_S = 4.0
-SIZED_PROBES_LEVEL = 5  # nodes of older releases ignore a probe that has padding
 
 _log = logging.getLogger(__name__)
 
@@ -79,8 +78,7 @@ class PathProbes:
         searching = {number for number, mtu in self._mtus.items() if mtu.is_searching}
         targets = {network.number: 0}
         for number in next_targets(list(peers), {*self._misses, *searching}, self._turn):
-            is_sized = peers[number].facts.level >= SIZED_PROBES_LEVEL
-            targets[number] = _full_bytes(network, peers[number]) if is_sized else 0
+            targets[number] = _full_bytes(network, peers[number])
         sizes = {n: self._mtus.get(n, PathMtu()).sizes(full) for n, full in targets.items()}
         try:
             await self._probe.send(network, sizes)

@@ -13,7 +13,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.commands import PlannedPull
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType
-from cube.model.next_images import PULLS_LEVEL, STOPS_AFTER_PULL, awaits_image, failed_pull
+from cube.model.next_images import STOPS_AFTER_PULL, awaits_image, failed_pull
 from cube.model.reasons import StopReason
 from cube.model.task import PULLING, NextImage, Task
 from cube.scheduler import filters, rollout
@@ -64,7 +64,7 @@ def wait_for_images(draft: WorkDraft, tasks: Sequence[Task]) -> None:
     `tasks` holds all of the job's tasks. A stop at a drain's deadline is never withdrawn.
     """
     state, job = draft.state, draft.job
-    if not draft.stops or state.level < PULLS_LEVEL or job.spec.type is JobType.BATCH:
+    if not draft.stops or job.spec.type is JobType.BATCH:
         return
     live = Counter((task.group, task.slot) for task in tasks if task.live)
     stops = [

@@ -61,7 +61,7 @@ class LookupLoop:
         if not self._leads():  # old answers must not replace those of another leader
             self._inputs, self._due_ms, self._answers = (), {}, {}
             return
-        inputs = (state.jobs, state.nodes, state.settings, state.level, state.lookups)
+        inputs = (state.jobs, state.nodes, state.settings, state.lookups)
         is_changed, self._inputs = not are_same(inputs, self._inputs), inputs
         if is_changed:
             self._due_ms = {name: self._due_ms.get(name, 0) for name in queries(state)}

@@ -16,7 +16,6 @@ from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskE
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.images.repository import Repository
 from cube.model.job import GROUPS_MAX
-from cube.model.levels import SINCE
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.addressing import SERVICE_NUMBER_MAX, KeptAddress
 from cube.model.network.certificates import Challenge, SiteCertificate
@@ -396,7 +395,7 @@ class Draft:
         if task.state not in UNINDEXED:
             self._by_state.discard(task.state, task.id)
         self._announce_task(task, "removed")
-        if self.level >= SINCE["Job.forgotten"] and not task.one_off:
+        if not task.one_off:
             self._note_forgotten(task)
         self.drop_job_if_over(task.job_id)
 

@@ -21,7 +21,6 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.failovers import is_gone, lacks_last_copy
 from cube.model.ids import NodeId, TaskId
-from cube.model.levels import SINCE
 from cube.model.restarts import SHUTDOWN_HOLD, AnnounceShutdown, ShutdownStep
 from cube.model.storage.standbys import Standby
 from cube.model.task import Task
@@ -75,7 +74,7 @@ class OrderlyShutdown:
     async def _send_last_copies(self) -> None:
         state, tasks = self.states.state, tuple(task.id for task in self.anonymous.undecided())
         failures = {one.id: one.failures for one in self._standbys(state)}
-        if state.level < SINCE[AnnounceShutdown.__name__] or not (failures or tasks):
+        if not (failures or tasks):
             return
         if not await self._announce(ShutdownStep.STOPPING, tasks):
             return

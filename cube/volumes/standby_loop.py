@@ -23,7 +23,6 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.images.references import REFERENCE_CHARS_MAX
-from cube.model.levels import SINCE
 from cube.model.outcome import Done
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
@@ -44,8 +43,6 @@ COPY_POLL_S = 30.0  # how often to check that the good copy still exists
 PULL_RETRY_MS = 60_000
 PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
 _ENGINE_ERRORS = ("engine_busy", "engine_down")
-_DELETED_LEVEL = SINCE["RecordStandbyRound.deleted"]
-_IMAGE_LEVEL = SINCE["RecordStandbyRound.missing_image"]
 
 _log = logging.getLogger(__name__)
 
@@ -235,7 +232,7 @@ class StandbyLoop:
         if missing := self._states.state.storage.missing(standby.source, standby.names):
             failure = VolumeFailure(FailureCode.NO_DATA, missing[0])
             record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
-        if record.failure is not None and self._states.state.level >= _DELETED_LEVEL:
+        if record.failure is not None:
             record = msgspec.structs.replace(record, deleted=await self._deleted(standby))
         accepted = await self._record(record)
         pace.ended_ms = self._clock.monotonic_ms()
@@ -286,7 +283,7 @@ class StandbyLoop:
     def _new_image_fault(self, standby: Standby) -> tuple[str, bool]:
         """Return the values that Standby.missing_image and Standby.image_differs should have."""
         pace = self._paces.get(standby.id)
-        if pace is None or pace.missing_image is None or self._states.state.level < _IMAGE_LEVEL:
+        if pace is None or pace.missing_image is None:
             return _image_fault(standby)
         return pace.missing_image, pace.image_differs
 

@@ -10,7 +10,6 @@ from functools import partial
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
-from cube.model.levels import DRAIN_LEVEL
 from cube.model.network.addressing import task_address
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.task import Task
@@ -61,8 +60,7 @@ async def drain(
             proxies = set()
     wait = Drain(group, clock.monotonic_ms(), limit_ms, proxies)
     count = wait.open_requests(await until(wait.is_over), clock.monotonic_ms())
-    may_report = states.state.level >= DRAIN_LEVEL
-    tell(Drained(local.id, may_stop=True, open_requests=count if may_report else 0))
+    tell(Drained(local.id, may_stop=True, open_requests=count))
 
 
 async def meter_of(local: LocalTask, driver: object) -> TrafficMeter | None:

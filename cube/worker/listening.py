@@ -12,7 +12,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from cube.cluster.state_feed import States
 from cube.model.diagnostics.checks import target_of
 from cube.model.ids import TaskId
-from cube.model.levels import LISTENING_LEVEL
 from cube.model.lifecycle import TaskState
 from cube.model.listening import ANY_PORT, awaited_ports, port_names
 from cube.model.reasons import IMAGE_CHECK
@@ -56,7 +55,7 @@ class ListeningWatch:
     def follow(self, tasks: Mapping[TaskId, LocalTask]) -> None:
         """Start and cancel watches. Call this whenever the tasks or the cluster state change."""
         state, before, self._watches = self._states.state, self._watches, {}
-        for local in tasks.values() if state.level >= LISTENING_LEVEL else ():
+        for local in tasks.values():
             task = local.task
             if task and self._needs_watch(local) and (job := state.jobs.get(task.job_id)):
                 key = local.id, local.attempt, job.version

@@ -13,7 +13,7 @@ from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
-from cube.model.commands import RaiseLevel, TaskReport
+from cube.model.commands import TaskReport
 from cube.model.commands.storage import MountedVolumes, ReportVolumes, SeenVolume, WrittenVolume
 from cube.model.diagnostics.refusals import VOLUME_MISSING
 from cube.model.dropped_volumes import DROPS_LEVEL, after_mounting
@@ -21,7 +21,6 @@ from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import ANONYMOUS_VOLUMES_MAX, DriverName
 from cube.model.launch import Launch, Observation
-from cube.model.levels import SINCE, behind
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Rejected
 from cube.model.storage.anonymous import is_scratch
@@ -49,7 +48,6 @@ POLL_GROWTH = 1.25  # the interval grows by this factor with each look after a t
 STOP_DELAY_S_MAX = 3.0  # how long a look may delay a stop, or the news of it
 REST_FACTOR = 10  # a look at large volumes is followed by a pause this many times as long
 REST_S_MAX = 60.0
-LEVEL = SINCE[ReportVolumes.__name__]
 
 _log = logging.getLogger(__name__)
 
@@ -185,17 +183,12 @@ class VolumeWatch:
         endings: Sequence[Ending],
     ) -> None:
         """Examine the anonymous volumes of the tasks `only`, and `names`. None stands for all."""
-        if self._driver is None or not _can_reach_level(self._states.state):
+        if self._driver is None:
             return
         async with self._looking:
             state = self._states.state
             try:
                 written = await self._written(self._driver, only)
-                if state.level < LEVEL:
-                    if not written:
-                        return
-                    # An update would lose this data, which matters more than the way back.
-                    await self._propose(RaiseLevel(LEVEL), actor=f"node:{self._node_id}")
                 seen = await self._seen(self._driver, names, endings)
                 mounted = await self._mounted(self._driver) if only is None else ()
                 report = ReportVolumes(self._node_id, written, seen, mounted)
@@ -331,7 +324,3 @@ class VolumeWatch:
             )
             for name, (held, _) in found.items()
         ]
-
-
-def _can_reach_level(state: ClusterState) -> bool:
-    return state.level >= LEVEL or not (state.settings.hold_level or behind(state, LEVEL))

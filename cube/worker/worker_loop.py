@@ -21,7 +21,6 @@ from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation, lease_expired
-from cube.model.levels import DRAIN_LEVEL, GIVE_UP_LEVEL
 from cube.model.listening import awaited_ports
 from cube.model.restarts import SHUTDOWN_HOLD, Shutdown
 from cube.model.security.apps import NameKind, owner_of
@@ -691,7 +690,6 @@ def assignments_of(
         complete=is_caught_up,
         node_name="" if node is None else node.name,
         holds=holds,
-        may_give_up=state.level >= GIVE_UP_LEVEL,
     )
 
 
@@ -700,7 +698,7 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job_type = JobType.SERVICE if job is None else job.spec.type
     uses, digest = state.uses_of(task), state.digest_for(task)
     copies = {} if task.released else launch_copies(state, task)
-    stays = task.may_serve_last and state.level >= DRAIN_LEVEL and is_last(state, task)
+    stays = task.may_serve_last and is_last(state, task)
     group, is_starting = state.group_of(task), task.live and not task.serving
     may_wait = is_starting and group is not None and may_await_ports(group, job_type)
     waits = may_wait and bool(awaited_ports(state, task))

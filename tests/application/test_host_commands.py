@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from cube import __version__
 from cube.onefile.executables import executable_for
 from tests.application.base_images import CADDY, DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
 from tests.application.team import load
@@ -265,14 +266,14 @@ def test_upgrade_from_a_release_fails_no_request_and_stops_at_a_broken_program(
     new = executable_for("amd64").read_bytes()
     assert all(host.path(PROGRAM).read_bytes() == new for host in bed.hosts)
     [version] = {node["version"] for node in items(bed, "node", "ls")}
-    assert version != RELEASES[0].version
+    assert version == __version__
     assert f"cube {version} " in bed.hosts[0].run("cube", "version").stdout
     with unchanged(bed.hosts):
         assert "nothing to upgrade" in laptop.cube("host", "upgrade")
 
 
 def install_by_hand(bed: Bed, program: Path) -> None:
-    """Form a cluster as the README of 0.3.0 says. That release needs its public address on lo."""
+    """Form a cluster without `cube host add`, with each host's public address on lo."""
     first = bed.hosts[0]
     install = f"apt-get update && apt-get install -y {OFFERED}"
     for number, host in enumerate(bed.hosts, 1):

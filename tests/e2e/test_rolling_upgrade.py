@@ -15,7 +15,7 @@ from tests.support.data_dirs import files_in
 
 pytestmark = pytest.mark.e2e
 
-RELEASE_0_2_0 = "69fd71c8edbbdc7d0858fb9ff7db205254203128"
+RELEASE_0_3_0 = "604e0c5b17b1c4e8dce13be495639313f9ed0678"
 TURNED = """
 name = "turned"
 type = "service"
@@ -93,16 +93,17 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(
     assert "this version of Cube is too old for its cluster" in n3.log.read_text()
 
 
-def test_cluster_from_0_2_0_is_refused_until_0_3_0_has_converted_its_data(
+def test_cluster_from_0_3_0_is_refused_until_0_4_0_has_converted_its_data(
     cluster: TestCluster,
 ) -> None:
     """The test follows the advice in the refusal, and then adds nodes with empty logs."""
     cluster.is_secure = True
-    cluster.program = released(RELEASE_0_2_0, cluster.directory / "oldest")
+    cluster.program = released(RELEASE_0_3_0, cluster.directory / "oldest")
     cluster.form(1)
     [node] = cluster.nodes
     node.call("POST", "/v1/jobs", tomllib.loads(TURNED))
     [task] = cluster.serving("turned", 1)
+    cluster.cube("cluster", "settings", "level=hold")
     between = released(RELEASES[0].commit, cluster.directory / "between")
     set_constant(between, "model/levels.py", "SETTLED_MS", "100")
 
@@ -117,8 +118,9 @@ def test_cluster_from_0_2_0_is_refused_until_0_3_0_has_converted_its_data(
 
     check_refusal()
     cluster.wait_ready(cluster.start(node))
-    cluster.wait_for("level 4", lambda: "auto (4)" in cluster.cube("cluster", "settings").stdout)
-    check_refusal()  # the log still begins with the entries of 0.2.0
+    cluster.cube("cluster", "settings", "level=auto")
+    cluster.wait_for("level 5", lambda: "auto (5)" in cluster.cube("cluster", "settings").stdout)
+    check_refusal()  # the log still begins with the entries of 0.3.0
     cluster.environment["CUBE_RAFT_SNAPSHOT_EVERY"] = "2"
     cluster.wait_ready(cluster.start(node))
     cluster.wait_for("a snapshot", (node.directory / "raft" / "snapshot").exists)

@@ -74,7 +74,7 @@ FEATURES = {
     "systemd": "tests/faults/test_systemd.py",
     "parity with Docker Compose": "tests/faults/test_compose_differential.py",
     "keeping data": (
-        "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_adopts_the_volume_of_a_running_task"
+        "tests/e2e/jobs/test_anonymous_volumes.py::test_upgrade_keeps_the_volume_of_a_running_task"
     ),
     "missing data": (
         "tests/e2e/jobs/test_missing_data.py::test_spool_restarts_when_it_is_empty_but_not_after_it_was_replaced"

@@ -10,23 +10,20 @@ from pathlib import Path
 
 import msgspec
 
-from cube.agent.offline.recovery import RAFT, replayed
+from cube.agent.offline.recovery import RAFT
 from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD, Ended
 from cube.model.commands import InitCluster
 from cube.model.encoding.codec import decode_command
 from cube.model.errors import BadPacket, DataTooOld
 from cube.model.levels import OLDEST_LEVEL, OLDEST_RELEASE, check_level
-from cube.network.adapters.linux.network import RECORD_FILE, Made
 from cube.raft.directory import SNAPSHOT
 from cube.raft.offline import read_contents
 from cube.raft.storage.snapshots import read_snapshot
 from cube.statemachine.snapshot import check_dump_level
 
-_GO_BACK = f"run Cube {OLDEST_RELEASE} on this host; nothing has been changed"
-
 
 def refuse_old_data(data_dir: Path) -> None:
-    """Raise Ended if the node has a log or containers that this release does not support."""
+    """Raise Ended if the node's log begins below the oldest supported feature level."""
     # Missing or damaged files are left to the code that opens them.
     with contextlib.suppress(BadPacket, OSError, msgspec.DecodeError):
         try:
@@ -35,20 +32,14 @@ def refuse_old_data(data_dir: Path) -> None:
             raise Ended(
                 f"cannot use the data in {data_dir}",
                 f"it is in a format from before Cube {OLDEST_RELEASE}",
-                f"{_GO_BACK}\n"
+                f"run Cube {OLDEST_RELEASE} on this host; nothing has been changed\n"
+                "cube cluster settings level=auto\n"
                 f"cube cluster settings    wait for level ({OLDEST_LEVEL}), 10 minutes after every "
                 f"node runs {OLDEST_RELEASE}\n"
                 f"restart {OLDEST_RELEASE} once with [raft] snapshot_every = 2, to convert its data\n"
                 "when the node is ready, remove that setting and upgrade again",
                 EXIT_TOO_OLD,
             ) from None
-        if jobs := _jobs_with_unbound_tasks(data_dir):
-            raise Ended(
-                f"this node has containers that were started before Cube {OLDEST_RELEASE}",
-                "this release would cut them off from the network",
-                "\n".join([_GO_BACK, *(f"cube restart {job}" for job in jobs), "upgrade again"]),
-                EXIT_TOO_OLD,
-            )
 
 
 def _check_first_level(directory: Path) -> None:
@@ -60,13 +51,3 @@ def _check_first_level(directory: Path) -> None:
         if entry.data and isinstance(body := decode_command(entry.data).body, InitCluster):
             check_level(body.level)
             return
-
-
-def _jobs_with_unbound_tasks(data_dir: Path) -> list[str]:
-    unbound = msgspec.json.decode((data_dir / RECORD_FILE).read_bytes(), type=Made).unbound
-    if not unbound:
-        return []
-    state = replayed(read_contents(data_dir / RAFT))
-    tasks = filter(None, map(state.tasks.get, unbound))
-    jobs = filter(None, (state.jobs.get(task.job_id) for task in tasks if not task.ended))
-    return sorted({job.name for job in jobs})

@@ -22,7 +22,6 @@ from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
 from cube.model.job import SPECS_BYTES_MAX, CheckType
-from cube.model.levels import spec_for_level
 from cube.model.origin import API
 from cube.model.parsing.tree_text import json_tree
 from cube.model.task import Task
@@ -44,7 +43,6 @@ async def add_book_task(call: Call) -> Reply[Json]:
     await call.catch_up()
     _reject_foreign_name(call.state, spec.name, spec.meta.get(BOOK_ID, ""))
     new_id = JobId(call.api.new_id())
-    spec = spec_for_level(spec, call.state.level)
     command = commands.SubmitJob(spec, new_id, specs_bytes_max=SPECS_BYTES_MAX, origin=API)
     await call.propose(command, data)
     job = call.state.job_named(spec.name)

@@ -18,7 +18,6 @@ from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
-from cube.model.levels import CONFIDENTIAL_LEVEL
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.phrases import listing_hint
 from cube.model.proxy_trust import is_operator
@@ -188,7 +187,7 @@ async def _store(
             raise invalid("value", str(error)) from None
         sent = fingerprint  # a plain digest of the body would let an attacker guess the secret
     spared = call.query.get("except", "")
-    is_marked = query.flag(call.query, "confidential") and call.state.level >= CONFIDENTIAL_LEVEL
+    is_marked = query.flag(call.query, "confidential")
     command = StoreVersion(kind, name, data, len(value), fingerprint, expected, spared, is_marked)
     proposed = await call.propose(command, sent)
     outcome = proposed.outcome

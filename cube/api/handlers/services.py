@@ -17,7 +17,6 @@ from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.exposure import public_ports_of
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
-from cube.model.levels import SINCE
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import site_name, site_port, uses_image_port
 from cube.model.parsing.addresses import join_address
@@ -90,8 +89,7 @@ class _Services:
                 count=len(live) if job.spec.is_everywhere(spec) else spec.count,
                 names=names[group],
                 networks=networks_of(job, spec),
-                names_tasks=self._state.level >= SINCE["KeptAddress"]
-                and job.spec.names_tasks(spec),
+                names_tasks=job.spec.names_tasks(spec),
             )
             # A group without ports is still reachable by name, on any port.
             if (number and not spec.ports) or uses_image_port(spec):

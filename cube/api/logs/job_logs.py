@@ -495,8 +495,6 @@ async def _raise_remote_error(upstream: aiohttp.ClientResponse) -> None:
         problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
         raise Unavailable(f"the node returned HTTP status {upstream.status}") from None
-    if problem.code == "no_route":
-        raise Unavailable("the node's version of Cube is too old for this request")
     if problem.code != "not_found":
         raise Unavailable(problem.detail)
 

@@ -206,37 +206,15 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
     return keep_volume_names(composed, volume_names(client, composed.spec.name))
 
 
-def for_oldest_node(client: Client, composed: Composed) -> Composed:
-    """Return the job in terms that every node accepts, because any of them may get the request."""
-    spec = composed.spec
-    ports = (port for group in spec.groups.values() for port in group.ports.values())
-    is_marked = spec.confidential or any(one.is_confidential for one in composed.to_store)
-    has_mode = any(group.endpoint_mode != "auto" for group in spec.groups.values())
-    has_new_port = any(port.any_host or (port.publish and port.address) for port in ports)
-    has_platform = any(group.docker.platform for group in spec.groups.values())
-    is_sticky = any(group.ingress_sticky_cookie for group in spec.groups.values())
-    if not (is_marked or has_mode or has_new_port or has_platform or is_sticky):
-        return composed  # an older agent can read this, so save the request
-    from cube.model.levels import CONFIDENTIAL_LEVEL, LEVEL, spec_for_level
-
-    level = min((node.level for node in client.nodes()), default=LEVEL)
-    to_store = composed.to_store
-    if level < CONFIDENTIAL_LEVEL:
-        to_store = tuple(replace(one, is_confidential=False) for one in to_store)
-    return replace(composed, spec=spec_for_level(spec, level), to_store=to_store)
-
-
 def with_free_sites(client: Client, composed: Composed) -> Composed:
     """Return the job without the converted routes that the cluster would reject."""
     if not composed.routed:
         return composed
-    from cube.cli.files import older_agents
     from cube.compose.project import yield_taken_sites
     from cube.jobfile.render import render
 
-    found = client.prepare_job(json.dumps(render(composed.spec)).encode())
-    refused = found.refused_sites if found else older_agents.refused_sites(client, composed.spec)
-    composed, warnings = yield_taken_sites(composed, refused)
+    prepared = client.prepare_job(json.dumps(render(composed.spec)).encode())
+    composed, warnings = yield_taken_sites(composed, prepared.refused_sites)
     for warning in warnings:
         note(f"warning: {warning}")
     return composed
@@ -270,7 +248,7 @@ def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int
 def advice_translator(job: JobView) -> Callable[[str], str]:
     """Return a function that rewrites hints to use the key names of the job's source format.
 
-    Agents do this too, but not in 0.3.0, and some hints come from the command line itself.
+    Agents do this too, but some hints come from the command line itself.
     """
     if job.format != "compose":
         return str

@@ -205,7 +205,6 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         return ReadJob(found[0][1], FORMATS[format_])
     from cube.cli.files.checkouts import describe_checkout
     from cube.cli.files.compose import (
-        for_oldest_node,
         read_compose,
         with_existing_volumes,
         with_free_sites,
@@ -219,7 +218,6 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     deletions: list[str] = []
     if client is not None:
         composed = with_free_sites(client, with_existing_volumes(client, composed))
-        composed = for_oldest_node(client, composed)
         checkout, deletions = describe_checkout(client, composed, directory_of(files.names[0]))
     added = {CHECKOUT_KEY: msgspec.to_builtins(checkout)} if checkout else {}
     data = json.dumps(render(composed.spec) | added).encode()

@@ -17,29 +17,19 @@ from cube.client.registry_port import Passed
 from cube.compose.preparation import BundleToSend
 from cube.model.images.manifests import OCI_IMAGE
 from cube.model.images.repository import Blob, digest_of
-from cube.model.levels import BUNDLES_LEVEL
 from cube.model.phrases import ON_ONE_NODE
 from cube.model.storage import bundles
 from cube.model.storage.bundles import Entry, EntryKind, Listing
-from cube.model.units import format_size, listed, plural
-
-NAMED_MAX = 5
+from cube.model.units import format_size, plural
 
 
 def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
     """Send the parts of the bundles that the cluster lacks. May raise CommandError."""
     if not to_send:
         return
-    nodes = client.nodes()
-    if older := [node.name for node in nodes if node.level < BUNDLES_LEVEL]:
-        why = (
-            f"Cube on these nodes is too old to mount large directories: {listed(older, NAMED_MAX)}"
-        )
-        what = f"cannot send {to_send[0].origin}"
-        raise CommandError(USAGE, what, why, "upgrade all nodes first")
     registry = client.registry()
     warnings = [_send(registry, item) for item in to_send]
-    if any(warnings) and len(nodes) > 1:
+    if any(warnings) and len(client.nodes()) > 1:
         why = next(filter(None, warnings)).removeprefix(ON_ONE_NODE)
         note(clean(f"warning: the project's files are on one node only: {why}"))
 

@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from cube.compose.routes.route import USERS_FILE
 from cube.model.job import GroupSpec, JobSpec, PortSpec
-from cube.model.levels import ACCESS_LEVEL, LEVEL, WILDCARDS_LEVEL
 from cube.model.middlewares import login_secrets
-from cube.model.network.ingress import SiteName, is_wildcard, site_name, sites_of, wildcard_of
+from cube.model.network.ingress import SiteName, site_name, sites_of, wildcard_of
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
@@ -28,7 +27,6 @@ class SiteRights(msgspec.Struct, frozen=True):
     is_operator: bool = True
     app: str = ""
     grants: App = App()
-    level: int = LEVEL
     dashboard_site: str = ""
     stored: Container[str] = ()  # the keys of the cluster's secrets and configs
 
@@ -44,12 +42,6 @@ class SiteRights(msgspec.Struct, frozen=True):
     def _lack(self, group: GroupSpec, site: str) -> str:
         """Describe what the cluster lacks to serve the site as the group asks, or return ""."""
         steps = [step for step in group.middlewares if step.applies_to(site)]
-        is_new = group.ingress_h2c or (group.ingress_sticky_cookie and group.is_replicated)
-        if self.level < ACCESS_LEVEL and (is_new or any(s.allow or s.basic_auth for s in steps)):
-            return (
-                "logins, allow lists, h2c and sticky sessions are available once the cluster's "
-                "upgrade is complete"
-            )
         for name in login_secrets(steps):
             key = StoredRef(StoredKind.SECRET, name).key
             if name.endswith(USERS_FILE) and key not in self.stored:
@@ -59,8 +51,6 @@ class SiteRights(msgspec.Struct, frozen=True):
     def refusal(self, job: str, site: str) -> str:
         """Return the reason why the job cannot have the site, or ""."""
         name = NameKind.SITE.of(site)
-        if is_wildcard(site) and self.level < WILDCARDS_LEVEL:
-            return "wildcards are available once the cluster's upgrade is complete"
         if site_name(site).host == self.dashboard_site:
             return "that name is already used as the cluster's dashboard_site"
         if self.app and not self.grants.may_use(name):

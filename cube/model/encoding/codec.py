@@ -15,7 +15,7 @@ from cube.model.commands import Command
 from cube.model.errors import BadPacket
 
 FORMAT_VERSION = 1
-COMPRESSED = b"\x81"  # the first byte of a command that is compressed, from level 5 on
+COMPRESSED = b"\x81"  # the first byte of a command that is compressed
 DECOMPRESSED_BYTES_MAX = 16 << 20
 
 _T = TypeVar("_T")

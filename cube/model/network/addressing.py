@@ -91,7 +91,7 @@ class Mesh(msgspec.Struct, frozen=True):
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
     path: PathReport | None = None  # None if the node neither sends nor answers probes
-    unbound: tuple[TaskId, ...] = ()  # set only by release 0.3.0
+    unbound: tuple[TaskId, ...] = ()  # unused, but part of the stored format
 
     def user_of(self, key: int) -> str:
         """Return a suffix such as ` (nginx)` naming the program that uses a port, or "" if unknown."""

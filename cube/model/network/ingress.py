@@ -34,7 +34,6 @@ ALIVE_PATH = "/.well-known/cube/alive"  # answers 200 even on a drained node
 PROXY_CHECK = CheckSpec(
     "answers", CheckType.HTTP, port="http", path=ALIVE_PATH, interval_ms=5_000, timeout_ms=4_000
 )
-OLD_PROXY_CHECK = CheckSpec("listens", CheckType.TCP, port="http", interval_ms=5_000)  # of 0.3.0
 HEALTH_FILE = "healthy"  # exists while the health check is to pass
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).

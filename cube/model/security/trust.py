@@ -116,7 +116,7 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     ca_certificate_pem: str = ""
     ca_key_sealed: bytes = b""
     # Hash of the permanent join token, which comes from [cluster] secret_file or an older version.
-    # Empty if there is no such token. Feature level 5 turns it into one that expires.
+    # Empty if there is no such token. Raising the feature level turns it into one that expires.
     join_token_hash: bytes = b""
     join_token_sealed: bytes = b""  # written by older versions and no longer read
     gossip_keys: tuple[GossipKey, ...] = ()

@@ -54,7 +54,8 @@ def is_scratch(group: GroupSpec, target: str) -> bool:
 def anonymous_target(spec: JobSpec, group: str, volume: str) -> str:
     """Return the path in `docker.volumes` for which `volume` is the name, or "".
 
-    Release 0.3.0 turned a compose file's anonymous volumes into mounts with such names.
+    Release 0.3.0 turned a compose file's anonymous volumes into mounts with such names. A job keeps
+    those mounts until it is next deployed, however often the cluster has been upgraded since.
     """
     found = spec.groups.get(group)
     if found is None or any(mount.source == volume for mount in found.mounts):

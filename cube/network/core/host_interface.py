@@ -86,8 +86,8 @@ class PathProbe(Protocol):
     async def send(self, network: NodeNetwork, sizes: Mapping[int, Sequence[int]]) -> None:
         """Send IP packets of the given sizes to the nodes with the given numbers.
 
-        This node's own number stands for the local resolver. A size of 0 asks for the small probe
-        that release 0.3.0 answers. Raise Unavailable if the probes cannot be sent.
+        This node's own number stands for the local resolver. A size of 0 asks for a probe without
+        padding. Raise Unavailable if the probes cannot be sent.
         """
         ...
 

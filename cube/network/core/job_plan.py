@@ -33,7 +33,6 @@ from cube.model.exposure import (
 )
 from cube.model.ids import NodeId
 from cube.model.job import EndpointMode, GroupSpec, OnCheckFailure, PortSpec, Protocol
-from cube.model.levels import BALANCERS_LEVEL
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import KeptAddress, service_address, task_address
 from cube.model.network.ingress import FORWARDED_PORT, HTTP_PORT, INGRESS_JOB
@@ -246,7 +245,7 @@ class _JobPartBuilder:
     ) -> None:
         """Add a group with its unreleased tasks. `kept` maps its kept addresses to their slots."""
         group = newest_group(self._job, name)
-        wanted = openings(group, self._state.level)
+        wanted = openings(group)
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress or is_behind_proxy(self._job, name):
             networks = (*networks, ingress_network(self._job.name, name))
@@ -356,7 +355,7 @@ class _JobPartBuilder:
         """Return the openings of the task's own version."""
         key = (task.group, task.version)
         if key not in self._openings:
-            self._openings[key] = openings(self._state.group_of(task), self._state.level)
+            self._openings[key] = openings(self._state.group_of(task))
         return self._openings[key]
 
     def _add_local(
@@ -483,7 +482,7 @@ class _JobPartBuilder:
         """
         is_http = self._job.name == INGRESS_JOB and port.target == HTTP_PORT
         is_far = backend.task.number and not backend.place.is_near
-        if is_http and is_far and self._state.level >= BALANCERS_LEVEL:
+        if is_http and is_far:
             return Endpoint(backend.address, FORWARDED_PORT)
         return backend.at(port)
 

@@ -109,7 +109,6 @@ class Planner:
             suspects,
             state.volumes,
             state.kept_addresses,
-            state.level,
         )
         if are_same(self._last_inputs, inputs):
             return self._last
@@ -183,7 +182,7 @@ class Planner:
             networks = self._ingress_networks if family[0].name == INGRESS_JOB else ()
             kept = self._kept.of.get(family[0].name, ()) if family[0].listed else ()
             tasks = [state.tasks_by_job.get(job.id) for job in family]
-            key = (*family, *tasks, networks, kept, state.volumes.get(family[0].id), state.level)
+            key = (*family, *tasks, networks, kept, state.volumes.get(family[0].id))
             before = previous.get(family[0].id)
             if (
                 before is not None

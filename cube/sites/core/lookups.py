@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
-from cube.model.levels import SINCE
 from cube.model.network.ingress import is_wildcard
 from cube.model.network.lookups import DESTINATIONS_MAX, LOOKUPS_MAX, Destination, Lookup
 from cube.model.parsing.addresses import canonical_ip, is_loopback
@@ -37,8 +36,6 @@ def queries(state: ClusterState) -> list[str]:
 
 
 def _hosts(state: ClusterState) -> list[str]:
-    if state.level < SINCE["RecordLookups"]:
-        return []
     if all(is_loopback(node.facts.public_host) for node in state.nodes.values()):
         return []
     names = (state.settings.ingress.dashboard_site, *(site.host for site in owners(state.jobs)))

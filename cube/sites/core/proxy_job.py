@@ -11,7 +11,7 @@ from cube.model.ids import JobId
 from cube.model.images.platforms import mismatch
 from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
-from cube.model.levels import NAMES_SHOWN_MAX, spec_for_level
+from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.certificates import OFF
 from cube.model.network.ingress import (
@@ -47,29 +47,25 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     """
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
-        return _replacement(job, _standard_spec(state), new_id)
+        return _replacement(job, ingress_job(image), new_id)
     if not owners(state.jobs) and not state.settings.ingress.dashboard_site:
         is_over = job is not None and is_unmodified(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
     if job is None and _is_unreachable(state):
         return None
     if job is None:
-        return SubmitJob(_standard_spec(state), new_id, 0, SPECS_BYTES_MAX)
+        return SubmitJob(ingress_job(image), new_id, 0, SPECS_BYTES_MAX)
     if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
     # Compare canonical image names, because earlier releases stored a shorter form.
     image = group.image if canonical(group.image) == canonical(image) else image
-    checks = _standard_spec(state).groups[INGRESS_GROUP].checks  # these change in place
+    checks = ingress_job(image).groups[INGRESS_GROUP].checks  # these change in place
     if (image, checks) == (group.image, group.checks):
         return None
     group = msgspec.structs.replace(group, image=image, checks=checks)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
     return SubmitJob(spec, new_id, job.version, SPECS_BYTES_MAX)
-
-
-def _standard_spec(state: ClusterState) -> JobSpec:
-    return spec_for_level(ingress_job(state.settings.ingress.source), state.level)
 
 
 def _replacement(job: Job, standard: JobSpec, new_id: JobId) -> SubmitJob | DeleteJob | None:

@@ -80,7 +80,7 @@ class JobRouter:
     """The routes of a job's newest version, and of the versions that may still serve."""
 
     def __init__(self, state: ClusterState, job: Job) -> None:
-        self._job, self._level = job, state.level
+        self._job = job
         self._replaced = replaced_version(job)
         self._tasks: dict[str, list[Task]] = {}
         versions = {job.version, self._replaced}
@@ -146,7 +146,7 @@ class JobRouter:
         """Return the name of the site's port if `group` already lets anyone send anything to it."""
         offered = openings(self._job.spec.groups[newest.group])
         wanted = next(one for one in offered if one.site == str(newest.site))
-        own = serving_port(openings(group, self._level), wanted)
+        own = serving_port(openings(group), wanted)
         return own.name if own else ""
 
     def _target(self, name: str, routes: list[Route]) -> Target:

@@ -22,7 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
-from cube.model.levels import NAMES_LEVEL, TIME_ZONE_LEVEL, TOKENS_LEVEL
+from cube.model.levels import NAMES_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.app_names import image_aliases, names_in
 from cube.model.security.apps import (
@@ -127,18 +127,10 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
     if spec is None or not app:
         return ""
     record = draft.apps[app]
-    others = sorted(set(_names_in(draft, spec)).difference(record.owned, record.granted))
+    others = sorted(set(names_in(spec)).difference(record.owned, record.granted))
     names = [name for name in others if split_name(name)[0] is not NameKind.IMAGE]
     missing = [name for name in names if not record.may_use(name)]
     return not_granted(app, missing) if missing else ""
-
-
-def _names_in(draft: Draft, spec: JobSpec) -> tuple[str, ...]:
-    """Return the names that the spec needs at the cluster's level."""
-    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
-    if draft.level < TIME_ZONE_LEVEL and any(mount.is_time_zone for mount in mounts):
-        return tuple(sorted({*names_in(spec), NameKind.ALLOW.of("bind")}))
-    return names_in(spec)
 
 
 def not_granted(app: str, names: list[str]) -> str:
@@ -181,7 +173,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
             return [NameKind(body.kind.value).of(body.name)]
         case c.PushImage() | c.RemoveImage():
             return [NameKind.IMAGE.of(body.repository)]
-        case StartVolumeOperation(kind=OperationKind.BACKUP) if draft.level >= TOKENS_LEVEL:
+        case StartVolumeOperation(kind=OperationKind.BACKUP):
             # A backup freezes every task that mounts one of the volumes.
             sets = filter(None, (set_of(draft.base, body.source, name) for name in body.names))
             jobs = {NameKind.JOB.of(record.job) for one in sets for record in one.records}
@@ -217,7 +209,7 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
     `is_assigned` is True if the job and its volumes are being assigned to the application.
     """
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
-    names = [name for name in _names_in(draft, job) if not _is_public_image(draft, name)]
+    names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
         return _check_unowned(draft, job, names)
     names = sorted({*names, *_images_by_other_names(draft, draft.apps[app], job)})
@@ -308,16 +300,15 @@ def free_names(
         for volume in volumes.values():
             if NameKind.JOB.of(volume.job) not in own:
                 taken.update((NameKind.VOLUME.of(volume.name), NameKind.JOB.of(volume.job)))
-    if state.level >= TOKENS_LEVEL:
-        # An operator has imported or restored this data, and decides who gets it.
-        waiting = [data.name for data in unassigned_copies(state)]
-        waiting += (
-            name
-            for operation in state.storage.active()
-            for name in written_names(operation.request)
-            if not records_named(state, name)
-        )
-        taken.update(map(NameKind.VOLUME.of, waiting))
+    # An operator has imported or restored this data, and decides who gets it.
+    waiting = [data.name for data in unassigned_copies(state)]
+    waiting += (
+        name
+        for operation in state.storage.active()
+        for name in written_names(operation.request)
+        if not records_named(state, name)
+    )
+    taken.update(map(NameKind.VOLUME.of, waiting))
     return [name for name in candidates if name not in taken]
 
 

@@ -9,7 +9,6 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.levels import SINCE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import (
     JOIN_LIFETIME_MS,
@@ -25,8 +24,6 @@ from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 
-# From this level on, the permanent token expires, and an enrolment without a node is remembered.
-LIMITED_LEVEL = SINCE["JoinTokenRecord.awaited"]
 _NO_PERMANENT = {"join_token_hash": b"", "join_token_sealed": b""}
 
 
@@ -88,10 +85,8 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     if body.node_id in token.used_by:
         return Done(changed=False)
     used_by = (*token.used_by, body.node_id)[-JOIN_USES_MAX:]
-    used = msgspec.structs.replace(token, used_by=used_by)
-    if draft.level >= LIMITED_LEVEL:
-        awaited = (*token.awaited, Enrolled(body.node_id, draft.now_ms))[:JOIN_USES_MAX]
-        used = msgspec.structs.replace(used, awaited=awaited)
+    awaited = (*token.awaited, Enrolled(body.node_id, draft.now_ms))[:JOIN_USES_MAX]
+    used = msgspec.structs.replace(token, used_by=used_by, awaited=awaited)
     # The permanent token is not in this list, so its uses are not counted.
     tokens = tuple(
         used if candidate.hash == body.hash else candidate for candidate in trust.join_tokens

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
-from cube.model.exposure import PRIVATE_PORTS_LEVEL
 from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers.join_tokens import LIMITED_LEVEL, limit_permanent_token
-from cube.statemachine.handlers.network import keep_ports_public
+from cube.statemachine.handlers.join_tokens import limit_permanent_token
 
 
 def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
@@ -30,11 +28,8 @@ def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
             RejectReason.REFUSED,
             f"level {body.level} is not supported by {listed(sorted(older), NAMES_SHOWN_MAX)}",
         )
-    if draft.level < PRIVATE_PORTS_LEVEL <= body.level:
-        keep_ports_public(draft)
     draft.level = body.level
-    if draft.level >= LIMITED_LEVEL:
-        limit_permanent_token(draft)
+    limit_permanent_token(draft)
     announce(draft, "level", what=f"{body.level}")
     return Done()
 

@@ -11,15 +11,13 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.cluster import Job, Node, port_key, published_keys
-from cube.model.exposure import Way, openings, with_any_ports
+from cube.model.exposure import Way, openings
 from cube.model.job import JobSpec, Protocol
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.security.app_names import names_in
-from cube.model.security.apps import ANY_PORTS, NameKind, owner_of
 from cube.model.task import Task
 from cube.model.units import whole_number
 from cube.statemachine.draft import Draft
@@ -49,26 +47,6 @@ def number_all(draft: Draft) -> None:
         numbered = with_addresses(draft, job, job.spec)
         if numbered is not job:
             draft.put_job(numbered, "")
-
-
-def keep_ports_public(draft: Draft) -> None:
-    """Write `host = "any"` into the stored versions that relied on it being the default.
-
-    Their applications get the grant for it, so that the jobs can still be restarted.
-    """
-    for job in sorted(draft.base.jobs.values(), key=lambda job: job.id):
-        versions = tuple(
-            msgspec.structs.replace(entry, spec=with_any_ports(entry.spec))
-            for entry in job.versions
-        )
-        if versions == job.versions:
-            continue
-        draft.put_job(msgspec.structs.replace(job, versions=versions), "")
-        app = owner_of(draft.apps, NameKind.JOB.of(job.name))
-        if app and job.listed and any(ANY_PORTS in names_in(entry.spec) for entry in versions):
-            granted = tuple(sorted({*draft.apps[app].granted, ANY_PORTS}))
-            record = msgspec.structs.replace(draft.apps[app], granted=granted)
-            draft.apps = draft.apps | {app: record}
 
 
 def with_addresses(draft: Draft, job: Job, spec: JobSpec) -> Job:
@@ -171,7 +149,7 @@ def _is_open_at(draft: Draft, task: Task, key: int) -> bool:
         if group is not None and port_key(port.host, port.protocol) == key:
             wanted = group.ports.get(port.name)
             is_chosen = wanted is not None and port.host not in (wanted.host, wanted.publish)
-            public = {one.name for one in openings(group, draft.level) if one.way is Way.HOST}
+            public = {one.name for one in openings(group) if one.way is Way.HOST}
             is_private = port.address or (task.number and port.name not in public)
             return is_chosen and not is_private
     return False

@@ -10,7 +10,6 @@ from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType
 from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
-from cube.model.levels import GIVE_UP_LEVEL
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
 from cube.model.restarts import (
@@ -102,7 +101,7 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
 
 def _engine_down_at_ms(draft: Draft, node: Node, facts: NodeFacts) -> int:
     before, now = (one.drivers.get(DriverName.DOCKER) for one in (node.facts, facts))
-    if draft.level < GIVE_UP_LEVEL or before is None or now is None or now.responds:
+    if before is None or now is None or now.responds:
         return 0
     return draft.now_ms if before.responds else node.engine_down_at_ms
 

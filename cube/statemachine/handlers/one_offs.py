@@ -9,7 +9,6 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job, JobVersion, Node, OneOff
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import TOKENS_LEVEL
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.one_offs import (
@@ -50,8 +49,7 @@ def start(draft: Draft, body: c.StartOneOff) -> Outcome:
         return Rejected(RejectReason.INVALID, "the time limit is out of range")
     if job.name == INGRESS_JOB:  # its tasks receive the private keys of all sites
         return Rejected(RejectReason.REFUSED, "the site proxy cannot run one-off commands")
-    is_limited = draft.level >= TOKENS_LEVEL and actor_app(draft)
-    stop_ms = APP_STOP_TIMEOUT_MS_MAX if is_limited else DURATION_MS_MAX
+    stop_ms = APP_STOP_TIMEOUT_MS_MAX if actor_app(draft) else DURATION_MS_MAX
     spec = one_off_spec(
         job.spec, body.group, body.command, body.entrypoint, body.time_limit_ms, stop_ms
     )
@@ -170,8 +168,6 @@ def stop_all(draft: Draft, job: Job) -> bool:
 
 def stop_for_tokens(draft: Draft, is_removed: Callable[[str], bool]) -> bool:
     """Stop the one-offs that the removed tokens started, and return True if any was running."""
-    if draft.level < TOKENS_LEVEL:
-        return False
     ids = [task.id for token_id, task in one_offs_by_token(draft.base) if is_removed(token_id)]
     # An earlier step of the same entry may have changed or dropped a task. Sort, because all nodes
     # must emit the events in the same order.

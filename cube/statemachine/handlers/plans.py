@@ -273,7 +273,7 @@ class _GroupPlacer:
                 number = former_number(draft, node, owner, before, has_data=has_data)
             number = number or task_number(draft, node, group, ordinal)
         if ports and not number and not is_loopback(node.facts.advertise):
-            ports = _kept_private(ports, loopback_ports(group, draft.level))
+            ports = _kept_private(ports, loopback_ports(group))
         task = msgspec.structs.replace(
             self._template,
             id=id_,

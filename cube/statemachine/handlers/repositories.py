@@ -29,7 +29,6 @@ from cube.model.images.repository import (
     is_repository,
     short,
 )
-from cube.model.levels import BUNDLES_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.bundles import is_bundle_repository, repository_of
 from cube.statemachine.actors import announce
@@ -64,7 +63,7 @@ def _push(draft: Draft, body: c.PushImage) -> Outcome:
         after = _tagged(after, body.tag, image.digest)
     # The parts of a multi-platform image are pushed first, untagged, and do not count as versions.
     # Bundles are removed when their job changes, because a job may need any number of new ones.
-    is_bundle = draft.level >= BUNDLES_LEVEL and is_bundle_repository(after.name)
+    is_bundle = is_bundle_repository(after.name)
     if (body.tag and not is_bundle) or len(after.images) > IMAGES_MAX:
         after = _without_old(draft, after, body.keep)
     over = _over_limits(draft, after)
@@ -202,22 +201,22 @@ def remove_unused(draft: Draft, digests: Mapping[str, Collection[str]]) -> Done:
             _put(draft, _without_images(repository, removed, needed))
             is_changed = True
         for image in removed:
-            announce(draft, "image_removed", _untagged_name(draft, repository, image))
+            announce(draft, "image_removed", _untagged_name(repository, image))
     return Done(changed=is_changed)
 
 
 def remove_old_bundles(draft: Draft, job: str) -> None:
     """Remove the job's bundles that no retained version uses."""
     repository = draft.repositories.get(repository_of(job))
-    if repository is not None and draft.level >= BUNDLES_LEVEL:
+    if repository is not None:
         before_ms = draft.now_ms - BUNDLE_GRACE_MS
         old = [image.digest for image in repository.images if image.pushed_at_ms < before_ms]
         remove_unused(draft, {repository.name: old})
 
 
-def _untagged_name(draft: Draft, repository: Repository, image: PushedImage) -> str:
+def _untagged_name(repository: Repository, image: PushedImage) -> str:
     """Return an image's name for an event. A bundle's digest would let viewers test a guess."""
-    is_bundle = draft.level >= BUNDLES_LEVEL and is_bundle_repository(repository.name)
+    is_bundle = is_bundle_repository(repository.name)
     return repository.name if is_bundle else f"{repository.name}@{image.digest}"
 
 

@@ -14,12 +14,10 @@ from cube.model.cluster import Job, Node, in_mesh
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.exposure import newest_group
 from cube.model.job import DriverName, GroupSpec
-from cube.model.levels import SINCE
 from cube.model.network.addressing import TASK_NUMBER_MAX, TASK_NUMBER_MIN, KeptAddress
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 
-_LEVEL = SINCE["KeptAddress"]
 _COUNT = TASK_NUMBER_MAX - TASK_NUMBER_MIN + 1
 # A node takes back kept addresses until this many are free, so that none is reused right away.
 SPARE_MIN = 8
@@ -71,8 +69,6 @@ def former_number(
 
     `slot` is a (job name, group, slot) tuple, and `before` holds the slot's earlier tasks.
     """
-    if draft.level < _LEVEL:
-        return 0
     kept = draft.kept_addresses.fold(node.number)
     own = [(one.index, one.number) for one in kept.values() if one.owner == slot]
     here = [task for task in before if task.node_id == node.id and task.number]
@@ -87,7 +83,7 @@ def former_number(
 
 def keep_address(draft: Draft, job: Job, task: Task, *, has_data: bool = False) -> None:
     """Keep the task's address for its slot, if its group's name gives it out or it has data."""
-    if not task.number or draft.level < _LEVEL:
+    if not task.number:
         return
     node = draft.node(task.node_id)
     if node is not None and (

@@ -14,7 +14,6 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
-from cube.model.levels import GIVE_UP_LEVEL, SINCE
 from cube.model.lifecycle import (
     ENDED,
     REVIVED,
@@ -38,7 +37,6 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import images
 
 _NUMBER_MAX = 1 << 62  # safely below the largest integer that a log entry can hold
-_LOST_HEALTH_LEVEL = SINCE["Task.has_lost_health"]
 _ENDED_LATE = {StopReason.REPLACED.value: "its node is back, but another task has replaced it"}
 
 
@@ -277,7 +275,7 @@ def _give_up(draft: Draft, task: Task, item: c.TaskReport) -> bool:
 
 
 def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
-    if item.state is TaskState.LOST and item.reason in GIVE_UPS and draft.level >= GIVE_UP_LEVEL:
+    if item.state is TaskState.LOST and item.reason in GIVE_UPS:
         return _give_up(draft, task, item)
     moved = (item.state, item.attempt) != (task.state, task.attempt)
     if moved and (
@@ -317,8 +315,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
             health=health,
             closed_port=closed,
             health_at_ms=draft.now_ms if is_changed else task.health_at_ms,
-            has_lost_health=task.has_lost_health
-            or (is_losing and draft.level >= _LOST_HEALTH_LEVEL),
+            has_lost_health=task.has_lost_health or is_losing,
             handle=item.handle,
             image_port=item.image_port if 0 < item.image_port <= PORT_MAX else 0,
             image_digest=item.image_digest if is_digest(item.image_digest) else "",

@@ -9,7 +9,6 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.levels import TOKENS_LEVEL
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import JoinTokenRecord
 from cube.model.security.trust import (
@@ -113,7 +112,7 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
         description=body.description,
         key=body.key,
         app=body.app,
-        made_by=draft.actor if draft.level >= TOKENS_LEVEL else "",
+        made_by=draft.actor,
     )
     error = _token_error(token)
     if error:
@@ -127,8 +126,6 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
 def _pruned(draft: Draft) -> dict[str, TokenRecord]:
     """Return the tokens without the oldest expired ones, or without any if the table is full."""
     tokens = draft.trust.tokens
-    if draft.level < TOKENS_LEVEL:
-        return tokens
     expired = (token for token in tokens.values() if token.is_expired(draft.now_ms))
     newest_first = sorted(expired, key=lambda token: (token.expires_at_ms, token.id), reverse=True)
     deleted = {

@@ -13,7 +13,6 @@ from cube.model.diagnostics.volume_standbys import describe_loss
 from cube.model.failovers import failover_obstacle, is_out_of_reach, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
-from cube.model.levels import SINCE
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -572,7 +571,7 @@ def _replace_copy(
         copy_id=old.copy_id,
         replaced_by=request.kind,
         lost=old.lost,
-        series=old.series if draft.level >= SINCE["SetAsideCopy.series"] else "",
+        series=old.series,
         at_ms=draft.now_ms,
         is_reusable=is_complete and old.is_replicated,
     )
@@ -632,7 +631,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
         _record_backup(draft, request, failure=failure)
     elif request.kind is OperationKind.FAILOVER:
         count_failed_failover(draft, request, failure)
-    elif operation.step is OperationStep.HOLDING and draft.level >= SINCE["Stream"]:
+    elif operation.step is OperationStep.HOLDING:
         _restart_held(draft, request)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
 

@@ -86,11 +86,11 @@ class HttpJoin:
 
     async def call_back(
         self, address: str, ca_pem: str, request: CallBackRequest
-    ) -> CallBackReport | EnrolRefusal | None:
-        """Ask a node of this CA to call back. Return None if its release cannot."""
+    ) -> CallBackReport | EnrolRefusal:
+        """Ask a node of this CA to call back."""
         data, context = msgspec.json.encode(request), ca_only_context(ca_pem)
         status, body = await self._call("POST", address, CALL_BACK_PATH, data, context)
-        return None if status == 404 else _answer_or_refusal(address, status, body, CallBackReport)
+        return _answer_or_refusal(address, status, body, CallBackReport)
 
     async def _call(
         self, method: str, address: str, path: str, data: bytes, context: ssl.SSLContext

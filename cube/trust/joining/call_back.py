@@ -47,7 +47,7 @@ class CallBackRemote(Protocol):
 
     async def call_back(
         self, address: str, ca_pem: str, request: CallBackRequest
-    ) -> CallBackReport | EnrolRefusal | None: ...
+    ) -> CallBackReport | EnrolRefusal: ...
 
 
 class CallBackService:
@@ -129,7 +129,7 @@ class CallBack:
         at = _ports_of(self._me)
         request = CallBackRequest(node_id=self._me.node_id, secret=secret, at=at, nonce=self._nonce)
         report = await self._remote.call_back(address, ca_pem, request)
-        if not isinstance(report, CallBackReport):
+        if isinstance(report, EnrolRefusal):
             return report
         if report.silent:
             if self._may_learn and report.source and not report.silent_at_source:

@@ -219,8 +219,9 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
     settings = step.settings
     # If the task has run on this node before, an engine outage does not count as a failed attempt.
     waits = failure.code == ENGINE_DOWN and local.attempt > 1
-    tries_max = settings.engine_retries_max if waits else settings.start_retries_max
-    if failure.transient and (local.tries < tries_max or _will_be_given_up(local, failure, step)):
+    if failure.transient and (
+        local.tries < settings.start_retries_max or _will_be_given_up(local, failure)
+    ):
         local.tries += 1
         retry_ms = doubling_ms(local.tries, settings.start_retry_ms, settings.start_retry_ms_max)
         local.due_ms = step.now_ms + retry_ms
@@ -232,13 +233,13 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         fail_attempt(local, Cause(failure.code, failure.message), step, kill=True)
 
 
-def _will_be_given_up(local: LocalTask, failure: InstructionFailed, step: StepContext) -> bool:
+def _will_be_given_up(local: LocalTask, failure: InstructionFailed) -> bool:
     """Return True if the start is to be retried until it works, or another node has the task.
 
     A leased task can move only once it has certainly stopped, so it must fail if the engine responds.
     """
     is_movable = failure.code == ENGINE_DOWN or not local.group.is_leased
-    return step.may_give_up and local.attempt > 1 and failure.code in ENGINE_FAULTS and is_movable
+    return local.attempt > 1 and failure.code in ENGINE_FAULTS and is_movable
 
 
 def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool:

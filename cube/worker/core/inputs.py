@@ -48,7 +48,6 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool
     node_name: str = ""
     holds: dict[str, tuple[str, ...]] = {}
-    may_give_up: bool = False  # whether the cluster's level lets a node report a task as lost
 
 
 class Recovered(msgspec.Struct, frozen=True):

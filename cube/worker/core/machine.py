@@ -228,7 +228,6 @@ class Worker:
             return
         self._index = self._outbox.state_index = wanted.index
         self._leader_now_ms = wanted.leader_now_ms
-        self._context.may_give_up = wanted.may_give_up
         node = self._context.node
         if wanted.node_name and wanted.node_name != node.name:
             self._context.node = msgspec.structs.replace(node, name=wanted.node_name)
@@ -369,7 +368,7 @@ class Worker:
 
     def _doubt(self, name: str) -> None:
         driver = self._drivers[name]
-        if driver.survey_due_ms is None and self._context.may_give_up:
+        if driver.survey_due_ms is None:
             driver.survey_due_ms = self._context.now_ms
 
     def _survey_drivers(self) -> None:

@@ -48,7 +48,7 @@ class Outage(msgspec.Struct):
 def review(local: LocalTask, step: StepContext) -> None:
     """Decide what to report instead of the task's own status, if anything."""
     task = local.task
-    if task is None or local.phase is Phase.DONE or not step.may_give_up:
+    if task is None or local.phase is Phase.DONE:
         local.override = None
     elif not local.is_wanted or local.end or (task.ended and task.state is not TaskState.LOST):
         local.override = _while_ending(local, task, step)

@@ -42,9 +42,6 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     start_retries_max: int = 3
     give_up_ms: int = GIVE_UP_MS  # see cube.worker.core.outages
     survey_ms: int = 1_000  # interval between looks at the host while an engine is down
-    # Number of retries during an engine outage, for a task that has already run on this node but
-    # cannot be given up yet (levels.GIVE_UP_LEVEL). They take about five minutes.
-    engine_retries_max: int = 32
     start_retry_ms: int = 1_000  # delay before retrying a start; doubles each time
     start_retry_ms_max: int = 10_000
     # delay before retrying a stop or removal; doubles each time, and retries never end

@@ -29,7 +29,6 @@ class StepContext:
         self.node = node
         self.lease = Lease(leased_from_ms)
         self.holds: dict[str, tuple[str, ...]] = {}  # see Assignments.holds
-        self.may_give_up = False  # see Assignments.may_give_up
         self.down: set[str] = set()  # the drivers whose engine does not respond
         self.gone: set[str] = set()  # those of them for which that has lasted for `give_up_ms`
         self.now_ms = 0

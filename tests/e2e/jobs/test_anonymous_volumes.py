@@ -63,7 +63,7 @@ def test_only_a_written_volume_that_is_not_disposable_ends_overlapping_rollouts(
     cluster.cube("rm", "kinds", "--purge", "--yes")
 
 
-def test_upgrade_adopts_the_volume_of_a_running_task(docker_cluster: TestCluster) -> None:
+def test_upgrade_keeps_the_volume_of_a_running_task(docker_cluster: TestCluster) -> None:
     cluster = docker_cluster
     cluster.program = released(RELEASES[0].commit, cluster.directory / "old")
     form_cluster(cluster, 1)

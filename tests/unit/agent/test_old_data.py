@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -15,8 +14,7 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DataTooOld
 from cube.raft.storage.snapshots import SnapshotHeader, write_snapshot
 from cube.statemachine import snapshot
-from tests.fakes.mesh_cluster import MeshCluster, container
-from tests.support.builders import job
+from tests.fakes.mesh_cluster import MeshCluster
 from tests.support.data_dirs import LAST, TERM, files_in, make_data_dir
 
 
@@ -25,7 +23,7 @@ def add_snapshot(directory: Path, state: ClusterState) -> None:
     write_snapshot(directory / "raft" / "snapshot", header, snapshot.dump_slices(state))
 
 
-@pytest.mark.parametrize("level", [1, 2, 3])
+@pytest.mark.parametrize("level", [1, 4])
 @pytest.mark.parametrize("has_snapshot", [False, True])
 def test_old_log_or_snapshot_is_refused_and_left_unchanged(
     tmp_path: Path, level: int, has_snapshot: bool
@@ -36,30 +34,13 @@ def test_old_log_or_snapshot_is_refused_and_left_unchanged(
     before = files_in(directory)
     with pytest.raises(Ended) as refusal:
         refuse_old_data(directory)
-    assert "run Cube 0.3.0" in refusal.value.hint
+    assert "run Cube 0.4.0" in refusal.value.hint
     assert files_in(directory) == before
     with pytest.raises(DataTooOld):
         Recovery(directory)
 
 
 def test_old_entries_are_accepted_once_a_current_snapshot_covers_them(tmp_path: Path) -> None:
-    directory = make_data_dir(tmp_path / "data", level=1)
+    directory = make_data_dir(tmp_path / "data", level=4)
     add_snapshot(directory, MeshCluster("n1").state)
-    refuse_old_data(directory)
-
-
-def test_container_without_a_secret_mac_address_blocks_the_upgrade_until_it_is_gone(
-    tmp_path: Path,
-) -> None:
-    cluster = MeshCluster("n1")
-    cluster.submit(job("wiki", {"web": container()}))
-    without_task = cluster.state
-    [task] = cluster.run("wiki", "web", "n1")
-    directory = make_data_dir(tmp_path / "data")
-    (directory / "network.json").write_text(json.dumps({"unbound": [task.id]}))
-    add_snapshot(directory, cluster.state)
-    with pytest.raises(Ended) as refusal:
-        refuse_old_data(directory)
-    assert "cube restart wiki" in refusal.value.hint
-    add_snapshot(directory, without_task)
     refuse_old_data(directory)

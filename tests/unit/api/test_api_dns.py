@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from cube.api.security.app_scope import view_for
 from cube.cli.exits import CONFLICT, NOT_FOUND, OK, TIMED_OUT, USAGE
@@ -22,8 +21,6 @@ from cube.model.dns import (
     parse_options,
 )
 from cube.model.job import SecretRef
-from cube.model.levels import usable
-from cube.model.network.ingress import IngressSettings
 from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole
@@ -116,15 +113,6 @@ def test_only_an_operator_can_change_the_credentials_and_no_job_can_use_them() -
     assert isinstance(world.do(removal, actor=deployer), Rejected)
     thief = job("thief", {"web": group(env={"KEY": SecretRef(DNS_SECRET)})})
     assert isinstance(world.submit(thief), Rejected)
-
-
-def test_nothing_about_dns_is_proposed_while_older_nodes_may_return() -> None:
-    old = replace(World().state, level=4)
-    with_dns = c.ChangeSettings(ingress=IngressSettings(dns=DnsSettings("rfc2136", ZONE)))
-    assert isinstance(usable(old, with_dns), str)
-    assert isinstance(usable(old, STORE), str)
-    without = c.ChangeSettings(ingress=IngressSettings("caddy:2.8"))
-    assert usable(old, without) == without
 
 
 @pytest.mark.promise("P3")

@@ -11,10 +11,6 @@ import msgspec
 import pytest
 
 from cube.compose.surroundings import LocalFiles
-from cube.model.cluster import ClusterState
-from cube.model.commands import SubmitJob
-from cube.model.ids import JobId
-from cube.model.levels import spec_for_level, usable
 from cube.model.security.privileges import required_privileges
 from tests.unit.compose.composing import around, composed, errors, service, service_errors
 
@@ -76,13 +72,10 @@ def test_volume_with_empty_driver_options_is_an_ordinary_volume(options: dict[st
     assert found == service(tree, volumes={"data": None})
 
 
-def test_unconfined_system_paths_need_a_permission_and_upgraded_nodes() -> None:
+def test_unconfined_system_paths_need_a_permission() -> None:
     options = ["systempaths=unconfined"]
     spec = composed({"services": {"web": {"image": "a", "security_opt": options}}}).spec
     assert required_privileges(spec.groups["web"].docker, ()) == ("security_opt",)
-    body = SubmitJob(spec_for_level(spec, 4), JobId("j1"))
-    assert isinstance(usable(ClusterState(level=4), body), str)
-    assert usable(ClusterState(level=5), body) is body
 
 
 def test_words_after_cmd_shell_are_passed_to_the_shell() -> None:

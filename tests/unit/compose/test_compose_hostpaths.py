@@ -14,11 +14,7 @@ import pytest
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.project import API, Composed
 from cube.compose.surroundings import Bundle, LocalFile, LocalFiles
-from cube.model.cluster import ClusterState
-from cube.model.commands import SubmitJob
-from cube.model.ids import JobId
 from cube.model.job import MountType
-from cube.model.levels import spec_for_level, usable
 from cube.model.storage.bundles import Listing
 from cube.model.storage.copies import inner_paths
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
@@ -189,14 +185,6 @@ def test_read_only_mount_of_a_written_directory_shows_the_volumes_inside_it() ->
     outer, inner = composed(file_).spec.groups["web"].mounts
     assert (inner.source, inner.target) == ("shop.www_a_acme", "/www/a/acme")
     assert outer.read_only and inner.read_only and inner_paths(outer, [outer, inner]) == [inner]
-
-
-def test_path_inside_a_read_only_volume_needs_upgraded_nodes() -> None:
-    file_ = web("./www:/www:ro")
-    file_["services"]["php"] = {"image": "php", "volumes": ["./www:/www", "./www/a:/a"]}
-    body = SubmitJob(spec_for_level(composed(file_).spec, 4), JobId("j1"))
-    assert isinstance(usable(ClusterState(level=4), body), str)
-    assert usable(ClusterState(level=5), body) is body
 
 
 @pytest.mark.parametrize("option", ["", ":ro"])

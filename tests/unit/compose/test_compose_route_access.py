@@ -12,7 +12,6 @@ from cube.compose.routes.withdraw import SiteRights
 from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
-from cube.model.levels import spec_for_level
 from cube.model.middlewares import BasicAuth
 from tests.support.logins import ANN, BOB, MD5, in_label
 from tests.unit.compose.composing import composed
@@ -197,22 +196,3 @@ def test_sticky_services_of_one_host_get_different_cookies() -> None:
     api = labelled(*router("api", f"{HOST} && PathPrefix(`/api`)"), f"{STICKY}=true")
     found = project(web=labelled(*router(), f"{STICKY}=true"), api=api)
     assert len({group.ingress_sticky_cookie for group in found.spec.groups.values()}) == 2
-
-
-@pytest.mark.parametrize(
-    ("web", "is_served"),
-    [
-        (labelled(*router(), *ADMIN, *LOGIN), False),
-        (using("ipallowlist.sourcerange=10.0.0.1"), False),
-        (labelled(*router(), f"{SCHEME}=h2c"), False),
-        (labelled(*router(), f"{STICKY}=true", deploy={"replicas": 2}), False),
-        (labelled(*router(), f"{STICKY}=true"), True),
-    ],
-)
-def test_file_deploys_during_an_upgrade_as_it_did_before(
-    web: dict[str, Any], is_served: bool
-) -> None:
-    found, warnings = without_refused(project(web=web), SiteRights({}, level=4))
-    assert (bool(served(found)), "upgrade" in "".join(warnings)) == (is_served, not is_served)
-    group = spec_for_level(found.spec, 4).groups["web"]
-    assert (group.middlewares, group.ingress_h2c, group.ingress_sticky_cookie) == ((), False, "")

@@ -101,16 +101,9 @@ def test_dropping_a_restricted_name_also_drops_the_wildcard_that_covers_it() -> 
     assert not served(without_refused(found, SiteRights({"b.a.org": "blog"}))[0])
 
 
-@pytest.mark.parametrize(
-    ("rule", "rights", "why"),
-    [
-        (ALL, SiteRights({}, level=4), "upgrade"),
-        ("Host(`b.a.org`)", SiteRights({"*.a.org": "blog"}, False), "belongs to job blog"),
-    ],
-)
-def test_converted_site_that_the_cluster_would_refuse_is_dropped(
-    rule: str, rights: SiteRights, why: str
-) -> None:
+def test_converted_site_that_the_cluster_would_refuse_is_dropped() -> None:
+    rule = "Host(`b.a.org`)"
+    rights = SiteRights({"*.a.org": "blog"}, False)
     found, warnings = without_refused(project(web=labelled(*router(rule=rule))), rights)
     assert not served(found)
-    assert why in warnings[0]
+    assert "belongs to job blog" in warnings[0]

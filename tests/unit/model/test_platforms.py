@@ -5,9 +5,6 @@ from __future__ import annotations
 import pytest
 
 from cube.model.images.platforms import Processor, mismatch, normalized, processor_of, runs_on
-from cube.model.job import Constraint, DockerOptions, GroupSpec
-from cube.model.levels import spec_for_level
-from tests.support.builders import job
 
 AMD, ARM = "linux/amd64", "linux/arm64"
 
@@ -62,10 +59,3 @@ def test_mismatch_names_both_platforms_and_allows_emulation_only_on_request(
 def test_engines_architecture_counts_before_the_agents() -> None:
     assert processor_of({"arch": "x86_64", "emulates": ARM}, "arm64") == (AMD, (ARM,))
     assert processor_of({}, "arm64") == (ARM, ())
-
-
-def test_platform_becomes_a_constraint_while_older_nodes_remain() -> None:
-    spec = job("web", {"g": GroupSpec(image="i", docker=DockerOptions(platform="linux/arm64"))})
-    old = spec_for_level(spec, 4).groups["g"]
-    assert old.docker == DockerOptions()
-    assert old.placement.constraints == (Constraint("node.arch", value="arm64"),)

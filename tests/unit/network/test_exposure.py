@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from cube.compose.project import Composed, parse_compose
@@ -16,10 +15,7 @@ from cube.model.errors import BadConfig
 from cube.model.exposure import notices
 from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
-from cube.model.levels import LEVEL, spec_for_level, usable
 from cube.model.network.addressing import Mesh
-from cube.model.outcome import JobAccepted, Rejected
-from cube.model.security.apps import AppAction, ChangeApp
 from cube.scheduler.ports import warnings
 from cube.scheduler.restart import up_to_date
 from cube.sites.core.proxy_config import SitePlanner
@@ -54,9 +50,8 @@ def shop(group: GroupSpec) -> JobSpec:
     return job("shop", {"web": group})
 
 
-def running(spec: JobSpec, level: int = LEVEL) -> MeshCluster:
+def running(spec: JobSpec) -> MeshCluster:
     cluster = MeshCluster("n1")
-    cluster.state = msgspec.structs.replace(cluster.state, level=level)
     cluster.submit(spec)
     cluster.run("shop", "web", "n1")
     return cluster
@@ -92,9 +87,8 @@ def test_compose_service_opens_only_the_host_ports_that_its_file_publishes(
     assert cluster.plan("n1").published == ()
 
 
-@pytest.mark.parametrize("level", [4, LEVEL])
-def test_adding_a_login_to_a_route_leaves_no_way_to_the_old_tasks(level: int) -> None:
-    cluster = running(compose(ROUTE), level)
+def test_adding_a_login_to_a_route_leaves_no_way_to_the_old_tasks() -> None:
+    cluster = running(compose(ROUTE))
     assert upstreams(cluster)
     cluster.submit(compose(ROUTE + LOGIN))
     assert (public_targets(cluster), upstreams(cluster)) == ([], [])
@@ -155,55 +149,15 @@ def test_site_change_replaces_only_the_tasks_outside_the_task_network(
     assert [up_to_date(cluster.state.jobs[task.job_id], task) for task in tasks] == [True, False]
 
 
-@pytest.mark.parametrize(
-    ("group", "expected"),
-    [
-        (web(BARE), [80]),
-        (web(BARE, ingress=("a.org",)), []),
-        (web(BARE, internal=True), []),
-        (web(PortSpec(80, publish=8080)), []),
-    ],
-)
-def test_stored_version_keeps_its_meaning_when_the_level_rises(
-    group: GroupSpec, expected: list[int]
-) -> None:
-    cluster = running(shop(group), level=4)
-    assert public_targets(cluster) == expected
-    cluster.do(c.RaiseLevel(LEVEL))
-    assert public_targets(cluster) == expected
-    cluster.do(c.RestartJob("shop"))
-    assert public_targets(cluster) == expected
-
-
-def test_unchanged_file_closes_its_bare_port_after_the_upgrade_and_says_so() -> None:
-    cluster = running(shop(web(BARE)), level=4)
-    cluster.do(c.RaiseLevel(LEVEL))
+def test_file_without_any_closes_its_assigned_port_and_says_so() -> None:
+    cluster = running(shop(web(ANY)))
     [stored] = cluster.state.jobs.values()
-    [notice] = notices(stored.spec, shop(web(BARE)), LEVEL)
+    [notice] = notices(stored.spec, shop(web(BARE)))
     assert notice.startswith("groups.web.ports.http: port 80 is no longer public")
     cluster.submit(shop(web(BARE)))
     assert public_targets(cluster) == []
     cluster.do(c.RollBackJob("shop", 1))
     assert public_targets(cluster) == [80]
-
-
-@pytest.mark.parametrize(
-    ("port", "is_granted"), [(BARE, True), (PortSpec(80, address="::1"), False)]
-)
-def test_application_keeps_the_right_to_assigned_ports_only_if_it_used_them(
-    port: PortSpec, is_granted: bool
-) -> None:
-    cluster = running(shop(web(port)), level=4)
-    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
-    cluster.do(c.RaiseLevel(LEVEL))
-    assert isinstance(cluster.do(c.RestartJob("shop")), JobAccepted)
-    assert isinstance(cluster.submit(shop(web(ANY))), JobAccepted if is_granted else Rejected)
-
-
-def test_any_is_not_proposed_while_a_node_may_run_an_older_release() -> None:
-    state = running(shop(web()), level=4).state
-    assert isinstance(usable(state, ChangeApp("shop", AppAction.GRANT, ("port=any",))), str)
-    assert spec_for_level(shop(web(ANY)), state.level).groups["web"].ports == web(BARE).ports
 
 
 def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None:
@@ -238,12 +192,12 @@ def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None
 def test_notice_names_what_a_new_version_makes_public(
     old: GroupSpec, new: GroupSpec, expected: str
 ) -> None:
-    found = [notice.partition(": ")[2] for notice in notices(shop(old), shop(new), LEVEL)]
+    found = [notice.partition(": ")[2] for notice in notices(shop(old), shop(new))]
     if expected.startswith("port"):
         expected = f"makes {expected}"
     assert found == ([expected] if expected else [])
 
 
 def test_notice_of_a_site_names_no_key_because_it_may_come_from_labels() -> None:
-    [notice] = notices(shop(web(BARE)), shop(web(BARE, ingress=("a.org",))), LEVEL)
+    [notice] = notices(shop(web(BARE)), shop(web(BARE, ingress=("a.org",))))
     assert notice == "groups.web: makes port 80 public at https://a.org"

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.job import EndpointMode, MountSpec, MountType
-from cube.model.levels import spec_for_level
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 from cube.network.adapters.linux.host import Flow
@@ -32,9 +30,8 @@ DATA = (MountSpec(type=MountType.VOLUME, source="data", target="/data"),)
 class Shop(Names):
     """A cluster in which `shop.web`, on n1, is a client of `shop.app`."""
 
-    def __init__(self, level: int = 5, **app: Any) -> None:
+    def __init__(self, **app: Any) -> None:
         self.cluster = MeshCluster("n1", "n2", "n3")
-        self.cluster.state = msgspec.structs.replace(self.cluster.state, level=level)
         self.spec = job("shop", {"web": container(), "app": container(**app)})
         self.cluster.submit(self.spec)
         self.web = address(self.cluster.run("shop", "web", "n1")[0], 1)
@@ -59,32 +56,24 @@ class Shop(Names):
 
 
 @pytest.mark.parametrize(
-    ("level", "mode", "count", "is_own"),
+    ("mode", "count", "is_own"),
     [
-        (5, "auto", 1, True),
-        (5, "auto", 3, False),
-        (5, "vip", 1, False),
-        (5, "dnsrr", 1, True),
-        (5, "dnsrr", 3, True),
-        (4, "auto", 1, False),
+        ("auto", 1, True),
+        ("auto", 3, False),
+        ("vip", 1, False),
+        ("dnsrr", 1, True),
+        ("dnsrr", 3, True),
     ],
 )
-def test_name_resolves_according_to_mode_and_count(
-    level: int, mode: str, count: int, is_own: bool
-) -> None:
-    shop = Shop(level, count=count, endpoint_mode=EndpointMode(mode), aliases=("api",))
+def test_name_resolves_according_to_mode_and_count(mode: str, count: int, is_own: bool) -> None:
+    shop = Shop(count=count, endpoint_mode=EndpointMode(mode), aliases=("api",))
     virtual = [shop.vip("shop", "app")]
     assert shop.resolve() == virtual
     own = sorted(shop.start("n2", slot)[1] for slot in range(count))
     for name in ("app", "api", "app.shop"):
         assert shop.resolve(name) == (own if is_own else virtual)
     assert shop.resolve("app.shop.cube", HOST) == virtual
-    assert bool(shop.cluster.state.kept_addresses) is (level == 5)
-
-
-def test_endpoint_mode_is_dropped_during_an_upgrade() -> None:
-    spec = job("shop", {"app": container(endpoint_mode=EndpointMode.DNSRR)})
-    assert spec_for_level(spec, 4).groups["app"].endpoint_mode is EndpointMode.AUTO
+    assert shop.cluster.state.kept_addresses
 
 
 def test_first_address_leads_to_each_successor_through_many_replacements() -> None:

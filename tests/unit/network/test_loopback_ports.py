@@ -6,9 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model import commands as c
-from cube.model.ids import JobId
 from cube.model.job import JobSpec, PortSpec
-from cube.model.levels import spec_for_level, usable
 from cube.model.outcome import Rejected
 from tests.fakes.mesh_cluster import MeshCluster, address, container, mesh_facts
 from tests.support.builders import facts, job
@@ -110,12 +108,3 @@ def test_second_job_is_refused_the_port_until_the_first_is_removed(port: PortSpe
     assert "port 3000/tcp is published by job shop" in outcome.message
     cluster.do(c.DeleteJob("shop"))
     assert not isinstance(cluster.submit(app("blog", port)), Rejected)
-
-
-def test_port_is_a_host_port_while_older_nodes_would_make_it_public() -> None:
-    state = replace(MeshCluster(*NODES).state, level=4)
-    old = spec_for_level(app("shop"), 4)
-    assert old.groups["g"].ports == {"in": ON_ITS_HOST}
-    assert not isinstance(usable(state, c.SubmitJob(old, JobId("j1"))), str)
-    forced = replace(old, groups={"g": replace(old.groups["g"], ports={"in": LOCAL})})
-    assert isinstance(usable(state, c.SubmitJob(forced, JobId("j1"))), str)

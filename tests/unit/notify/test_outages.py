@@ -246,11 +246,9 @@ async def test_dead_engine_is_announced_even_on_an_idle_node_but_a_quick_restart
     assert rig.titles() == ["n2 cannot run tasks", "resolved: n2 cannot run tasks"]
 
 
-@pytest.mark.parametrize("level", [4, 5])
-async def test_task_has_time_to_start_once_its_engine_is_back(level: int) -> None:
+async def test_task_has_time_to_start_once_its_engine_is_back() -> None:
     rig = Rig("ops")
     world = rig.world
-    world.state = replace(world.state, level=level)
     for name in world.state.node_names:
         set_engine(world, name, works=True)
     world.submit(web(1, driver=DriverName.DOCKER, image="db"))
@@ -276,11 +274,9 @@ async def test_node_that_keeps_coming_back_does_not_hide_an_outage() -> None:
     assert rig.titles() == ["web.g.0 is not serving"]
 
 
-@pytest.mark.parametrize("level", [4, 5])
-async def test_problem_that_grows_into_an_outage_is_announced_again(level: int) -> None:
+async def test_problem_that_grows_into_an_outage_is_announced_again() -> None:
     rig = running(2, **CHECKED)
     world = rig.world
-    world.state = replace(world.state, level=level)
     for task in world.live("web").values():
         FAULTS["starting"](world, task)
         await rig.wait(100)

@@ -29,7 +29,7 @@ AMD, ARM = "linux/amd64", "linux/arm64"
 
 
 def node(name: str, **engine: str) -> NodeFacts:
-    """Return the facts of a node whose name starts with its architecture, as 0.3.0 reports them too."""
+    """Return the facts of a node whose name starts with its architecture."""
     architecture, machine = ("arm64", "aarch64") if name.startswith("arm") else ("amd64", "x86_64")
     docker = DriverInfo("docker", True, attributes={"arch": machine, **engine})
     return facts(name, attributes={"node.arch": architecture}, drivers={"docker": docker})

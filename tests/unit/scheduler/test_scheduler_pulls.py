@@ -158,14 +158,6 @@ def test_update_continues_when_a_node_dies_while_it_pulls() -> None:
     assert [task.version for task in cluster.live("web").values()] == [2, 2]
 
 
-def test_update_does_not_wait_for_a_pull_below_feature_level_5() -> None:
-    cluster, old = updating(app("app:1"), app("app:2"))
-    cluster.state = msgspec.structs.replace(cluster.state, level=4)
-    cluster.change_leader()
-    cluster.settle()
-    assert not are_running(cluster, old)
-
-
 def test_dry_run_assumes_that_pulls_succeed() -> None:
     cluster, [old] = updating(app("app:1"), app("app:2"))
     simulation = Simulation(cluster.state, cluster.now_ms)
@@ -373,13 +365,6 @@ def test_renamed_group_runs_until_its_successor_has_the_image(
     cluster.roll()
     assert are_running(cluster, [old]) is fails
     assert len(cluster.live("web", "h")) == (not fails)
-
-
-def test_drain_does_not_wait_for_a_pull_below_feature_level_5() -> None:
-    cluster, old = running_on_a(app("app:1"))
-    cluster.state = msgspec.structs.replace(cluster.state, level=4)
-    drain_a(cluster)
-    assert not are_running(cluster, [old])
 
 
 def test_dry_run_of_a_drain_assumes_that_pulls_succeed() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobSpec
-from cube.model.levels import SINCE, features_used, spec_for_level
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
@@ -147,13 +146,6 @@ def test_update_speeds_up_after_its_first_task_unless_min_healthy_is_set_or_it_k
     cluster = running(shop(web=service("1", 4, **keys)), changes_leader=changes_leader)
     assert cluster.deploy(shop(web=service("2", 4, **keys))) == ("successful", expected[1])
     assert cluster.starts_s == {"web": expected[0]}
-
-
-def test_update_waits_in_full_below_feature_level_5() -> None:
-    old, new = (spec_for_level(shop(web=service(name, 4, **CHECKED)), 4) for name in "12")
-    assert "UpdatePolicy.is_adaptive" not in features_used(new, SINCE)
-    cluster = running(old)
-    assert (cluster.deploy(new)[1], cluster.starts_s["web"]) == SLOW[::-1]
 
 
 def test_update_waits_in_full_once_a_check_of_a_healthy_task_has_failed() -> None:

@@ -17,7 +17,6 @@ from cube.api.security.dashboard_site import client_address
 from cube.cli.commands import ui
 from cube.model import commands as c
 from cube.model.ids import JobId, NodeId
-from cube.model.levels import usable
 from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.network.ingress import DASHBOARD_HEADER, INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
@@ -49,10 +48,6 @@ def test_proxy_job_runs_for_the_dashboard_alone_until_it_is_turned_off() -> None
     assert next_step(cluster.state, IDLE_MS, JobId("other")) is None
     cluster.do(OFF)
     assert next_step(cluster.state, IDLE_MS, JobId("other")) == c.DeleteJob(INGRESS_JOB)
-
-
-def test_dashboard_site_is_refused_until_all_nodes_know_it() -> None:
-    assert isinstance(usable(replace(MeshCluster("a").state, level=4), ON), str)
 
 
 @pytest.mark.parametrize("site", [SITE, f"{SITE}/v1"])

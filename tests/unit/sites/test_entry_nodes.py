@@ -102,15 +102,11 @@ def test_public_address_takes_precedence_over_the_advertised_one(
     assert public_addresses(node) == expected
 
 
-@pytest.mark.parametrize(("level", "far_port"), [(4, 80), (5, FORWARDED_PORT)])
-def test_node_without_a_proxy_forwards_http_to_the_port_where_health_checks_fail(
-    level: int, far_port: int
-) -> None:
+def test_node_without_a_proxy_forwards_http_to_the_port_where_health_checks_fail() -> None:
     cluster = SiteCluster()
     [proxy] = cluster.state.tasks_of_node(N2)
     cluster.report(proxy, "completed")
-    cluster.state = replace(cluster.state, level=level)
-    for node, port in (("n1", 80), ("n2", far_port)):
+    for node, port in (("n1", 80), ("n2", FORWARDED_PORT)):
         found = {
             one.port: {to.port for to in one.endpoints} for one in cluster.plan(node).published
         }

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from cube.model import commands as c
 from cube.model.cluster import port_key
 from cube.model.ids import JobId
-from cube.model.job import PortSpec, Protocol
+from cube.model.job import CheckSpec, CheckType, PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind
-from cube.model.network.ingress import INGRESS_JOB, OLD_PROXY_CHECK, IngressSettings, ingress_job
+from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
 from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
@@ -96,7 +96,7 @@ def test_proxy_job_created_by_earlier_release_is_not_replaced() -> None:
 def test_proxy_job_of_an_earlier_release_gets_the_new_check_without_a_restart() -> None:
     cluster, new = ProxyManagingCluster("a"), ingress_job("caddy:2")
     cluster.submit(job("shop", {"web": SITE}))
-    group = replace(new.groups["proxy"], checks=(OLD_PROXY_CHECK,))
+    group = replace(new.groups["proxy"], checks=(CheckSpec("listens", CheckType.TCP, port="http"),))
     cluster.do(c.SubmitJob(replace(new, groups={"proxy": group}), JobId("old")), actor=ACTOR)
     assert (cluster.step(), cluster.step()) == ("SubmitJob", "")
     proxies = cluster.state.jobs[JobId("old")]

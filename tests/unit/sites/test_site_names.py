@@ -305,12 +305,12 @@ async def test_many_names_take_turns() -> None:
     assert len(set(world.asked)) == QUERIES_PER_STEP_MAX + 3
 
 
-@pytest.mark.parametrize("why", ["follower", "old level", "loopback", "no sites"])
+@pytest.mark.parametrize("why", ["follower", "loopback", "no sites"])
 async def test_nothing_is_resolved_without_a_need(why: str) -> None:
     nodes = [mesh_facts("n1", advertise="127.0.0.1")] if why == "loopback" else []
     world = World(*nodes, sites=() if why == "no sites" else (SHOP,))
     world.leads = why != "follower"
-    world.state = before = replace(world.state, level=4 if why == "old level" else 5)
+    before = world.state
     await world.point(A1)
     assert (world.asked, world.state) == ([], before)
 

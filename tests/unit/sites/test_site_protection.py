@@ -12,9 +12,8 @@ from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import BadConfig, BadPacket
 from cube.model.exposure import bypasses, notices
-from cube.model.ids import JobId, NodeId
+from cube.model.ids import NodeId
 from cube.model.job import JobSpec
-from cube.model.levels import LEVEL, spec_for_level, usable
 from cube.model.lifecycle import NodeStatus
 from cube.model.logins import parse_users
 from cube.model.middlewares import login_secrets
@@ -115,21 +114,6 @@ def test_new_keys_survive_rendering() -> None:
 def test_invalid_setting_is_rejected(step: Tree, changes: Tree, why: str) -> None:
     with pytest.raises(BadConfig, match=why):
         shop(step, **changes)
-
-
-@pytest.mark.parametrize(
-    "spec",
-    [
-        shop(LOGIN),
-        shop(allow("10.0.0.0/8")),
-        shop(ingress_h2c=True),
-        shop(ingress_sticky_cookie="a"),
-    ],
-)
-def test_job_is_refused_while_a_node_might_ignore_its_settings(spec: JobSpec) -> None:
-    state = replace(MeshCluster("a").state, level=4)
-    assert isinstance(usable(state, c.SubmitJob(spec_for_level(spec, 4), JobId("id"))), str)
-    assert not isinstance(usable(state, c.SubmitJob(spec_for_level(shop(), 4), JobId("id"))), str)
 
 
 # Rollouts
@@ -277,7 +261,7 @@ BOTH = ["a.org", "a.org/admin"]
 def test_notice_names_the_protection_that_a_new_version_drops(
     old: JobSpec, new: JobSpec, expected: list[str]
 ) -> None:
-    assert notices(old, new, LEVEL) == [f"groups.web: {text}" for text in expected]
+    assert notices(old, new) == [f"groups.web: {text}" for text in expected]
 
 
 async def test_client_must_ask_before_a_login_is_removed_but_not_before_a_list_grows() -> None:

@@ -9,7 +9,6 @@ from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.errors import BadConfig
 from cube.model.ids import NodeId
-from cube.model.levels import usable
 from cube.model.middlewares import Middleware
 from cube.model.outcome import Rejected
 from cube.model.security.apps import App, AppAction, ChangeApp
@@ -48,10 +47,8 @@ def test_job_file_rejects_a_wildcard_that_no_certificate_can_have(site: str) -> 
 @pytest.mark.parametrize(
     "body", [with_sites("shop", "*.a.org"), store(StoredKind.SECRET, "cert/*.a.org")]
 )
-def test_wildcard_is_refused_until_all_nodes_know_it(body: c.Body) -> None:
+def test_wildcard_is_accepted_as_a_site_and_as_a_certificate(body: c.Body) -> None:
     cluster = MeshCluster("a")
-    assert isinstance(usable(replace(cluster.state, level=4), body), str)
-    assert usable(replace(cluster.state, level=5), body) is body
     assert not isinstance(cluster.do(body), Rejected)
 
 

@@ -132,15 +132,10 @@ def test_every_spec_field_and_command_is_classified_for_application_isolation() 
     assert commands == {*FOR_APPS.split(), *NOT_FOR_APPS.split()}
 
 
-@pytest.mark.parametrize(
-    ("level", "read_only", "is_allowed"), [(5, True, True), (5, False, False), (4, True, False)]
-)
-def test_application_may_read_the_time_zone_once_all_nodes_agree(
-    machine: Machine, level: int, read_only: bool, is_allowed: bool
-) -> None:
-    machine.state = msgspec.structs.replace(machine.state, level=level)
+@pytest.mark.parametrize("read_only", [True, False])
+def test_application_may_only_read_the_time_zone(machine: Machine, read_only: bool) -> None:
     mount = s.MountSpec(s.MountType.BIND, "/etc/localtime", "/etc/localtime", read_only)
-    assert is_forbidden(machine.do(submit("shop", mounts=(mount,)), actor=SHOP)) != is_allowed
+    assert is_forbidden(machine.do(submit("shop", mounts=(mount,)), actor=SHOP)) != read_only
 
 
 def test_app_token_can_create_and_change_resources_of_its_application(machine: Machine) -> None:

@@ -98,11 +98,11 @@ def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None
 
 @pytest.mark.promise("P2")
 def test_permanent_join_token_expires_an_hour_after_the_upgrade() -> None:
-    machine = Machine(state=ClusterState(level=4))
+    machine = Machine(state=ClusterState(level=5))
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     assert len(endless_token_warnings(machine.state.trust.all_join_tokens())) == 1
     machine.now_ms += 100 * HOUR_MS
-    machine.do(c.RaiseLevel(5))
+    machine.do(c.RaiseLevel(6))
     assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
     machine.now_ms += HOUR_MS - 1000
     assert machine.do(use(A, OLD)) == Done()

@@ -11,8 +11,8 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.codec import encode_command
 from cube.model.errors import TooOld
-from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
-from cube.model.job import JobType, MountSpec, MountType
+from cube.model.ids import ClusterId, CommandId, NodeId, TaskId
+from cube.model.job import JobType
 from cube.model.levels import LEVEL, SETTLED_MS, features_used, usable, versions
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Done, Outcome, Rejected
@@ -162,23 +162,3 @@ def test_version_warning_lists_the_nodes_running_each_version() -> None:
     assert versions([("a", "0.3.0"), ("c", "0.2.0"), ("b", "0.3.0")]) == (
         "nodes run different versions: a, b run 0.3.0, c runs 0.2.0"
     )
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_new"),
-    [
-        ({"env": {f"V{n}": "" for n in range(512)}}, False),
-        ({"env": {f"V{n}": "" for n in range(513)}}, True),
-        ({"env": {"A": "x" * 40_000, "B": "x" * 40_000}}, True),
-        ({"mounts": (MountSpec(MountType.FILES, "/x", "web/cube-files@sha256:0"),)}, True),
-        ({"mounts": tuple(MountSpec(MountType.TMPFS, f"/{n}") for n in range(64))}, False),
-        ({"mounts": tuple(MountSpec(MountType.TMPFS, f"/{n}") for n in range(65))}, True),
-    ],
-)
-def test_job_that_the_oldest_release_would_reject_needs_level_5(
-    changes: dict[str, object], is_new: bool
-) -> None:
-    body = c.SubmitJob(job("web", {"g": group(**changes)}), JobId("job"))
-    state = Machine("a").state
-    assert usable(msgspec.structs.replace(state, level=5), body) is body
-    assert isinstance(usable(msgspec.structs.replace(state, level=4), body), str) == is_new

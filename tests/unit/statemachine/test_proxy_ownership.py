@@ -139,6 +139,17 @@ def test_job_cannot_use_a_certificate_or_the_acme_account_as_a_secret(line: str,
         parse_toml(text.replace("NAME", name).encode())
 
 
+def test_leaders_proxy_job_from_before_approvals_stays_trusted() -> None:
+    cluster = with_deployer()
+    with without_proxy_ownership():
+        cluster.do(c.SubmitJob(ingress_job("caddy:2.8"), JobId("old")), actor=ACTOR)
+        cluster.do(c.RestartJob(INGRESS_JOB), actor=DEPLOYER)
+    proxies = cluster.state.job_named(INGRESS_JOB)
+    assert proxies is not None
+    assert not proxies.versions[-1].approved
+    assert is_trusted(cluster.state, proxies, proxies.versions[-1])
+
+
 def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() -> None:
     cluster = with_deployer()
     with without_proxy_ownership():

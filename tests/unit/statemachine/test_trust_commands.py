@@ -121,17 +121,14 @@ def test_number_of_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert rejection_reason(machine.do(token())) is RejectReason.LIMIT
 
 
-@pytest.mark.parametrize(("level", "left"), [(4, "00000000 11111111"), (5, "00000000 22222222")])
-def test_expired_token_makes_room_for_a_new_one_once_all_nodes_are_upgraded(
-    monkeypatch: pytest.MonkeyPatch, level: int, left: str
-) -> None:
+def test_expired_token_makes_room_for_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust, "TOKENS_MAX", 2)
-    machine = Machine(state=ClusterState(level=level))
+    machine = Machine(state=ClusterState())
     machine.do(token(id="00000000"))
     machine.do(token(id="11111111", lifetime_ms=100))
     machine.now_ms += 100
     machine.do(token())
-    assert sorted(machine.state.trust.tokens) == left.split()
+    assert sorted(machine.state.trust.tokens) == ["00000000", "22222222"]
 
 
 def test_join_token_can_be_rotated_and_disabled() -> None:

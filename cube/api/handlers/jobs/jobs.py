@@ -42,7 +42,7 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.levels import CHECKOUT_LEVEL, spec_for_level
+from cube.model.levels import CHECKOUT_LEVEL
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
@@ -267,7 +267,7 @@ async def read_job(call: Call) -> _ReadJob:
     def read() -> _ReadJob:
         found = _job_of(call, kind, data, state)
         spec, known = found.spec, state.job_named(found.spec.name)
-        opened = [] if known is None else exposure.notices(known.spec, spec, state.level)
+        opened = [] if known is None else exposure.notices(known.spec, spec)
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
@@ -294,7 +294,7 @@ def refused_sites(call: Call, spec: JobSpec) -> dict[str, str]:
     app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(spec.name))
     may_share = is_operator(state.trust, call.actor)
     grants, dashboard = state.apps.get(app, App()), state.settings.ingress.dashboard_site
-    rights = SiteRights(owners, may_share, app, grants, state.level, dashboard, call.state.stored)
+    rights = SiteRights(owners, may_share, app, grants, dashboard, call.state.stored)
     return rights.refusals(spec)
 
 
@@ -331,7 +331,6 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         checkout = _take_checkout(tree) if kind == JSON else Checkout()
         spec, notes = parse_tree(tree), ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
-    spec = spec_for_level(spec, state.level)
     advice = advice_for(spec, COMPOSE if project else _format(call))
     found = (
         *exposure.bypasses(spec),
@@ -453,7 +452,7 @@ def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[s
     if job is None or not isinstance(outcome, JobAccepted) or not outcome.changed:
         return ()
     old, new = job.spec_of(outcome.version - 1), job.spec_of(outcome.version)
-    notices = exposure.notices(old, new, state.level) if old and new else ()
+    notices = exposure.notices(old, new) if old and new else ()
     return tuple(map(render.advice_of(job), notices))
 
 

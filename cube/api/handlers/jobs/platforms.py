@@ -18,7 +18,7 @@ from cube.model.errors import DriverFailed
 from cube.model.images.platforms import mismatch
 from cube.model.images.repository import pushed_platforms
 from cube.model.job import DriverName, GroupSpec, JobSpec
-from cube.model.levels import NAMES_SHOWN_MAX, PLATFORMS_LEVEL
+from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.units import listed
 
 LOOKUP_TIMEOUT_S = 5.0  # for all images together
@@ -31,7 +31,7 @@ async def look_up(call: Call, spec: JobSpec) -> dict[str, tuple[str, ...]]:
     state = call.state
     natives = {node.processor.native for node in state.nodes.values()} - {""}
     # A viewer's plan must not make the node contact other servers.
-    if len(natives) < 2 or state.level < PLATFORMS_LEVEL or call.is_viewer:
+    if len(natives) < 2 or call.is_viewer:
         return {}
     found: dict[str, tuple[str, ...]] = {}
     # An application's right to a secret has not been checked yet.

@@ -28,7 +28,7 @@ REMOTE_TIMEOUT_S = 1.0
 
 
 class _RemoteChecks(msgspec.Struct, frozen=True):
-    """The fields that are needed from another node's task response. Older releases omit the checks."""
+    """The fields that are needed from another node's task response."""
 
     checks: tuple[CheckView, ...] = ()
 

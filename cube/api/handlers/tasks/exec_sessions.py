@@ -159,12 +159,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
     try:
         order = _ORDER.decode(message.data)
     except msgspec.MsgspecError as error:
-        is_newer = "unknown field" in str(error)
-        raise Problem(
-            "invalid",
-            f"invalid exec request: {error}",
-            hint="upgrade the task's node, if it runs an older version of Cube" if is_newer else "",
-        ) from None
+        raise Problem("invalid", f"invalid exec request: {error}") from None
     if problem := order.validation_error():
         raise Problem("invalid", problem)
     return order

@@ -157,7 +157,7 @@ def inspect(settings: Settings, file: str, keys: str | None) -> None:
             "--keys KEYS.JSON"
         )
     else:
-        note("the snapshot is not signed, so this release cannot restore it; Cube 0.3.0 can")
+        note("the snapshot is not signed, so it cannot be restored")
 
 
 def _print(settings: Settings, header: SavedHeader) -> None:
@@ -212,8 +212,6 @@ def _time(at_ms: int) -> str:
     help="keys.json from one of the cluster's nodes (default: the one in DIR).",
 )
 @click.option("--force", is_flag=True, help="Move the contents of DIR aside.")
-# Nothing is asked any more, but scripts written for 0.3.0 may pass this.
-@click.option("-y", "--yes", is_flag=True, hidden=True, expose_value=False)
 @click.option("--insecure", is_flag=True, help="Same as for the agent that will use DIR.")
 @click.option("--config", metavar="FILE", help="Same as for the agent that will use DIR.")
 @click.option("--bind", metavar="ADDRESS", help="Same as for the agent that will use DIR.")
@@ -242,8 +240,6 @@ def restore(
     Secrets in FILE are encrypted with the cluster key, which FILE does not include. You therefore
     need a copy of keys.json from one of the nodes.
     """
-    from cube.model.levels import SINCE
-
     require_node_support("cluster restore")
     _check_source(file, options)
     places = {name: options[name] for name in ("bind", "advertise", "raft")}
@@ -283,8 +279,6 @@ def restore(
     if saved.state.settings.volumes.repository:
         note("backups are paused so that a test restore does not write to the repository")
         note("if this is not a test, resume them: cube cluster settings volume_backups=on")
-        if saved.state.level < SINCE["VolumeSettings.is_read_only"]:
-            note("pausing backups enabled this release's features, so older releases cannot join")
 
 
 def _spelled(options: dict[str, Any], *names: str) -> str:

@@ -92,7 +92,7 @@ def describe_group(job: str, group: GroupForecastView) -> str:
 
 
 def print_verdict(client: Client) -> None:
-    """Print the forecast in one line, unless the agent cannot give it, as an older one cannot."""
+    """Print the forecast in one line, unless the agent cannot give it."""
     with contextlib.suppress(ClientError):
         found = client.forecast(is_brief=True)
         out(f"Forecast  {clean(found.verdict)}{'' if found.survives else ' (cube plan lose)'}")

@@ -23,7 +23,7 @@ _NOT_FOUND = "it does not exist, or this cluster did not create it"
 
 
 def belongings_of(client: Client, job: str) -> Sequence[BelongingView]:
-    """Return the job's belongings. There are none if the agent is too old to list them."""
+    """Return the job's belongings, or nothing if the job is unknown."""
     found = _find(client, job)
     return () if found is None else found.items
 

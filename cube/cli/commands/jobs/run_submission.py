@@ -21,7 +21,6 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import origins_differ
-from cube.model.views.dry_runs import PreparedJob
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
@@ -111,10 +110,6 @@ def review(client: Client, new: Submission) -> Review:
         project=new.project,
         inputs_changed=inputs_changed,
     )
-    if found is None:
-        from cube.cli.files import older_agents
-
-        found = older_agents.prepare(client, tree, new.origin, inputs_changed=inputs_changed)
     job, mistaken = found.job, found.signs_of_other_job
     local = (*overwritten(str(tree.get("name")), values), *new.deletions)
     # Even if there is no such job, a removed job with this name may have left volumes.
@@ -205,7 +200,7 @@ def ask_for_compose_data(
     `found` is None if the agent has not been asked yet.
     """
     if found is None:
-        found = (client.prepare_job(new.data, project=new.project) or PreparedJob()).takeover
+        found = client.prepare_job(new.data, project=new.project).takeover
     if found.unchecked:
         hint = f"cube node ls    and bring the node back\n{again}    if that node has none of this data"
         confirm(

@@ -55,9 +55,6 @@ class Made(msgspec.Struct, frozen=True):
     interface: str = ""
     number: int = 0
     endpoints: dict[str, str] = {}  # endpoints configured in WireGuard, by public key
-    # Tasks that release 0.3.0 found without a secret MAC address (see agent.offline.old_data). After
-    # a downgrade, it would assume that of every task if this key were missing.
-    unbound: tuple[TaskId, ...] = ()
     limits: dict[int, int] = {}  # see PathLimits
 
 

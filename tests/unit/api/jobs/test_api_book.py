@@ -5,19 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.levels import SINCE, features_used
 from cube.model.lifecycle import TaskState
 from cube.ports.cluster import LogRequest
 from cube.ports.log import LogPosition
 from cube.ports.remote import Redirected
 from cube.statemachine.divergence import StateDigest
 from tests.fakes.served import read, served
-from tests.support.builders import World, job_spec
+from tests.support.builders import job_spec
 
 Json = Any
 
@@ -64,17 +62,6 @@ async def test_legacy_task_api_creates_lists_and_deletes_a_task() -> None:
             assert response.status == 204 and await response.read() == b""
         assert await api.get("/tasks") == []
         await api.problem("DELETE", f"/tasks/{TASK_ID}", 404)
-
-
-async def test_task_with_an_unbound_port_is_accepted_below_feature_level_5() -> None:
-    world = World()
-    world.state = replace(world.state, level=4)
-    event = {**EVENT, "Task": {**EVENT["Task"], "PortBindings": {}}}
-    async with served(world) as api:
-        async with api.client.post("/tasks", json=event) as response:
-            await read(response, 201)
-        [job] = world.state.jobs.values()
-        assert not set(features_used(job.spec, SINCE))
 
 
 def _list(value: object) -> list[Json]:

@@ -500,19 +500,6 @@ async def test_plan_tells_a_viewer_what_it_has_not_compared(tmp_path: Path) -> N
         assert "config pay_whole too, if the value has changed" in text
 
 
-@pytest.mark.parametrize("node_level", [4, 5])
-async def test_deploy_below_the_feature_level_proposes_no_marks(
-    tmp_path: Path, node_level: int
-) -> None:
-    world = World()
-    for node in world.state.nodes.values():
-        world.do(c.RegisterNode(replace(node.facts, level=node_level)))
-    world.state = replace(world.state, level=4)
-    async with deployed(tmp_path, world):
-        assert not any(one.is_confidential for one in world.state.stored.values())
-        assert [job.spec.confidential for job in world.state.jobs.values()] == [()]
-
-
 def test_config_stays_confidential_in_all_its_versions() -> None:
     world = World()
     marks = []

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from cube.api.logs import request_logs
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.sites.adapters import request_files
@@ -121,15 +120,6 @@ async def test_node_that_is_down_is_named_and_the_others_still_answer(tmp_path: 
         assert "n2: the node is down; its requests cannot be read" in done.err
         traffic: Any = await cluster.api.get("/v1/jobs/shop/traffic")
         assert traffic["missing"] == {"n2": "the node is down"}
-
-
-async def test_node_of_an_older_release_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(request_logs._RequestSources, "resource", "unknown")
-    async with shop(tmp_path) as cluster:
-        too_old = "the node's version of Cube is too old for this request"
-        assert await cluster.paths() == ["/0", "/2", "/4", too_old]
 
 
 async def test_command_prints_requests_as_text_and_as_json(tmp_path: Path) -> None:

@@ -162,7 +162,6 @@ def test_restored_cluster_has_its_backups_paused_at_any_level(
     options = ("--data-dir", tmp_path / "data", "--keys", keys_file(tmp_path / "k"), "--insecure")
     done = cube_alone("cluster", "restore", file, *options)
     assert "volume_backups=on" in done.err
-    assert ("older releases cannot join" in done.err) == (level == OLDEST_LEVEL)
     settings = restored_state(tmp_path / "data")[1].settings
     assert settings.volumes == VolumeSettings(repository="s3:host/b", is_read_only=True)
     assert settings.hold_level == is_held
@@ -417,7 +416,7 @@ def test_restore_from_directory_skips_forged_backups_even_with_yes_flag(tmp_path
     os.mkfifo(backups / "cube-4-pipe.snapshot")
     keys = keys_file(tmp_path / "k", msgspec.structs.replace(KEYS, other_cluster_key=former_key))
     done = cube_alone(
-        "cluster", "restore", backups, "--keys", keys, "--data-dir", tmp_path / "data", "--yes"
+        "cluster", "restore", backups, "--keys", keys, "--data-dir", tmp_path / "data"
     )
     assert (done.code, done.err.count("skipped ")) == (0, 3), done.err
     assert "are valid again" in done.err
@@ -434,19 +433,19 @@ def test_unsigned_snapshot_is_never_restored(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("source", ["cube-2027-n1.snapshot", "."])
-def test_backup_from_before_level_4_is_refused(tmp_path: Path, source: str) -> None:
-    save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(a_world().state, level=3))
+def test_backup_from_before_the_oldest_level_is_refused(tmp_path: Path, source: str) -> None:
+    save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(a_world().state, level=4))
     keys, directory = keys_file(tmp_path / "k"), tmp_path / "data"
     done = cube_alone(
         "cluster", "restore", tmp_path / source, "--keys", keys, "--data-dir", directory
     )
-    assert (done.code, "with 0.3.0 first" in done.err, directory.exists()) == (1, True, False)
+    assert (done.code, "with 0.4.0 first" in done.err, directory.exists()) == (1, True, False)
 
 
 def test_snapshot_with_wrong_signature_is_rejected_even_with_yes_flag(tmp_path: Path) -> None:
     file = save(tmp_path / "s", with_forged_token(a_world()), b"x" * 32)
     keys = keys_file(tmp_path / "k")
-    for command in (("restore", "--data-dir", str(tmp_path / "data"), "--yes"), ("inspect",)):
+    for command in (("restore", "--data-dir", str(tmp_path / "data")), ("inspect",)):
         done = cube_alone("raft", "snapshot", *command, file, "--keys", keys)
         assert (done.code, "is not signed with these keys" in done.err) == (1, True)
 

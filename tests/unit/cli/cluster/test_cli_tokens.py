@@ -189,14 +189,6 @@ async def test_removal_names_cron_runs_and_the_tasks_of_a_removed_job_whose_name
     assert removed["versions"] == {"shop-night": [1]}
 
 
-async def test_removal_only_names_one_offs_until_all_nodes_are_upgraded(api: Served) -> None:
-    task = start_one_off(api.world, SHOP)
-    api.world.state = msgspec.structs.replace(api.world.state, level=4)
-    done = await run_as(api, OPERATOR, f"token rm --yes {SHOP}")
-    assert f"keep running; stop each with cube task stop: {task.name}" in done.err
-    assert desired(api.world, task) == [Desired.RUN]
-
-
 @pytest.mark.promise("P6")
 async def test_removal_lists_the_tokens_that_the_token_created(api: Served) -> None:
     made = json.loads((await run_as(api, OPERATOR, "token create -o json")).out)

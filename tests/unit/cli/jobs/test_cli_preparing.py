@@ -1,4 +1,4 @@
-"""Tests that `cube run` gets its questions from the agent, in few requests, and from 0.3.0 too."""
+"""Tests that `cube run` gets its questions from the agent, in few requests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from cube.cli.exits import OK, USAGE
-from cube.client.client import Client
 from cube.client.transport import Answer, Request, Transport
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import Served, served
@@ -20,18 +19,6 @@ PREPARE = "POST /v1/jobs/prepare"
 async def run(api: Served, keys: str, name: str = "shop", cwd: Path = Path()) -> Done:
     text = f"name: {name}\nservices: {{web: {{{keys}}}}}\nvolumes: {{db: {{}}}}"
     return await cube(api, "run", "--detach", "--format", "compose", "-", stdin=text, cwd=cwd)
-
-
-@pytest.fixture(params=["current", "0.3.0"])
-def release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run a test once as it is, and once as if the agent lacked the route."""
-    if request.param == "0.3.0":
-        plan = Client._plan
-        monkeypatch.setattr(
-            Client,
-            "_plan",
-            lambda self, path, *rest: plan(self, path.replace("prepare", "x"), *rest),
-        )
 
 
 @pytest.mark.parametrize(("keys", "before"), [("", [PREPARE]), (SITE, [PREPARE, PREPARE])])
@@ -55,7 +42,6 @@ async def test_first_unchanged_and_changed_deploys_need_few_requests_and_no_dry_
             assert sent == [*before, "POST /v1/jobs", *after]
 
 
-@pytest.mark.usefixtures("release")
 async def test_run_that_drops_a_volume_is_refused_without_a_terminal() -> None:
     async with served() as api:
         assert (await run(api, "image: web, volumes: [db:/db]")).code == OK
@@ -65,7 +51,6 @@ async def test_run_that_drops_a_volume_is_refused_without_a_terminal() -> None:
         assert "web has volume shop_db at /db" in done.err
 
 
-@pytest.mark.usefixtures("release")
 async def test_other_project_that_changes_only_a_secret_needs_confirmation(tmp_path: Path) -> None:
     text = "name: shop\nservices: {web: {image: web, secrets: [key]}}\nsecrets: {key: {file: key}}"
     async with served() as api:
@@ -80,7 +65,6 @@ async def test_other_project_that_changes_only_a_secret_needs_confirmation(tmp_p
             )
 
 
-@pytest.mark.usefixtures("release")
 async def test_converted_route_to_the_site_of_another_job_is_left_out() -> None:
     async with served() as api:
         assert (await run(api, f"image: web, {SITE}", "blog")).code == OK

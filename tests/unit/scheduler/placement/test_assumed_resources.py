@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from cube.model.job import JobSpec, PlacementPolicy
-from cube.model.levels import spec_for_level
 from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import facts, job_spec
@@ -69,9 +69,18 @@ def test_overloaded_nodes_share_tasks_evenly_under_every_policy(
     assert list(Counter(task.node_id for task in cluster.state.tasks.values()).values()) == [30] * 3
 
 
+def reserving(spec: JobSpec) -> JobSpec:
+    """Return the job as an upgraded cluster may still hold it, with its assumed resources reserved."""
+    groups = {
+        name: replace(group, resources=group.resources.expected)
+        for name, group in spec.groups.items()
+    }
+    return replace(spec, groups=groups)
+
+
 def test_job_from_an_older_release_gives_up_its_reservations_without_replacing_tasks() -> None:
     cluster = small("a")
-    before = run(cluster, spec_for_level(idle("web", 8), 4))
+    before = run(cluster, reserving(idle("web", 8)))
     assert run(cluster, idle("other", 1, resources={"memory": "512MiB"})) == set()
     assert run(cluster, idle("web", 8)) == before
     assert len(cluster.live("other")) == 1
@@ -93,7 +102,7 @@ def test_completed_task_from_an_older_release_does_not_run_again_when_its_file_d
 ) -> None:
     cluster = small("a")
     spec = job_spec("work", type_, g={"ports": {}, **keys}, other={})
-    cluster.submit(spec_for_level(spec, 4))
+    cluster.submit(reserving(spec))
     cluster.settle()
     cluster.report(
         cluster.live("work")[0], "completed", exit_code=0, reason="exited", released=True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from cube.model.ids import TaskId
@@ -87,57 +86,6 @@ def test_externally_stopped_task_is_not_restarted_if_the_cluster_also_asked_it_t
         world.start_agent()
         await world.until_state(id_, S.COMPLETED)
         await world.pass_ms(5_000)
-        assert world.starts(id_) == 1
-
-    in_world(scenario)
-
-
-def hold_level(world: World) -> None:
-    """Keep the cluster at the level of release 0.3.0, at which no node gives up its tasks."""
-    world.states.state = msgspec.structs.replace(world.states.state, level=4)
-
-
-def test_task_below_level_5_is_rejected_only_after_a_long_engine_outage() -> None:
-    async def scenario(world: World) -> None:
-        hold_level(world)
-        [id_, other] = world.run(count=2, restart=RestartPolicy(attempts=1))
-        for task_id in (id_, other):
-            await world.until_state(task_id, S.RUNNING)
-            world.host.end(NODE, task_id, 1, 0)
-            await world.until_state(task_id, S.PENDING, 2)
-        world.host.engine_down = True
-        await world.pass_ms(240_000)
-        assert "retrying" in world.task(id_).message
-        world.host.engine_down = False
-        for task_id in (id_, other):
-            await world.until_state(task_id, S.RUNNING, 2)
-        world.host.end(NODE, id_, 0, 0, interrupted=STOPPED)
-        await world.until_state(id_, S.PENDING, 3)
-        world.host.engine_down = True
-        await world.pass_ms(240_000)
-        # The task is rejected so that it can be placed on another node.
-        await world.until_state(id_, S.REJECTED, 3)
-        assert world.task(id_).reason == "engine_down"
-        assert world.task(other).state is S.RUNNING, "nobody knows that it does not"
-        world.host.engine_down = False
-        await world.pass_ms(60_000)
-        assert world.task(id_).released
-
-    in_world(scenario, EXACT)
-
-
-def test_rejected_task_below_level_5_is_not_restarted_when_the_engine_returns() -> None:
-    async def scenario(world: World) -> None:
-        hold_level(world)
-        [id_] = world.run(restart=RestartPolicy(policy=RestartCondition.NEVER))
-        await world.until_state(id_, S.RUNNING)
-        world.host.end(NODE, id_, 0, 0, interrupted=STOPPED)
-        await world.until_state(id_, S.PENDING, 2)
-        world.host.engine_down = True
-        await world.pass_ms(240_000)
-        await world.until_state(id_, S.REJECTED, 2)
-        world.host.engine_down = False
-        await world.pass_ms(120_000)
         assert world.starts(id_) == 1
 
     in_world(scenario)
