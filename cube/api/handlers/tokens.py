@@ -10,7 +10,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
 from cube.model import commands, token_traces
-from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.phrases import listing_hint
 from cube.model.security.trust import (
@@ -123,8 +123,7 @@ async def remove_token(call: Call) -> Reply[TokenRemoved]:
         id=id_,
         changed=proposed.outcome.changed,
         index=proposed.index,
-        stopping=tuple(sorted(task.name for task in tasks if task.desired is not Desired.RUN)),
-        running=tuple(sorted(task.name for task in tasks if task.desired is Desired.RUN)),
+        stopping=tuple(sorted(task.name for task in tasks)),
         versions=token_traces.versions_by(state, actor),
         lingering={task.id: task.name for task in token_traces.lingering_tasks(state, actor)},
         written=tuple(token_traces.written_by(state, actor)),

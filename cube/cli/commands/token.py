@@ -110,7 +110,6 @@ def _aftermath(removed: TokenRemoved) -> Iterator[str]:
     tasks = sorted(f"{name} ({id_})" for id_, name in removed.lingering.items())
     yield from _lines(
         ("stopping its one-off commands: {}", removed.stopping),
-        ("its one-off commands keep running; stop each with cube task stop: {}", removed.running),
         (
             "these nodes still accept the token and run its commands until they reconnect: {}",
             removed.absent_nodes,

@@ -47,7 +47,6 @@ class TokenRemoved(msgspec.Struct, frozen=True, kw_only=True):
     changed: bool
     index: int
     stopping: tuple[str, ...] = ()  # its one-off commands that are being stopped
-    running: tuple[str, ...] = ()  # those that continue, until all nodes have been upgraded
     versions: dict[str, tuple[int, ...]] = {}  # the versions that it deployed, by job
     # the names, by id, of those versions' cron runs and stopping tasks, which outlast a deployment
     lingering: dict[str, str] = {}

@@ -431,13 +431,13 @@ configs:
 
 
 @contextlib.asynccontextmanager
-async def deployed(directory: Path, world: World | None = None) -> AsyncIterator[Any]:
+async def deployed(directory: Path) -> AsyncIterator[Any]:
     """Deploy a compose project, and yield the API and a function that runs `cube` as a viewer."""
     (directory / ".env").write_text("DB_PASSWORD=MARK-dotenv\nTAG=1\nMODE=production\nCODE=4711\n")
     (directory / "prod.env").write_text("STRIPE=MARK-env.file\n")
     (directory / "prod.env").chmod(0o644)
     (directory / "compose.yaml").write_text(COMPOSE)
-    async with served(world, access=forwarding_access()) as api:
+    async with served(access=forwarding_access()) as api:
         for role in (TokenRole.VIEWER, TokenRole.DEPLOYER):
             api.world.do(create_token(role))
 

@@ -55,7 +55,7 @@ async def test_task_on_an_unreachable_node_is_returned_without_check_results() -
         assert found["checks"][0] == silent
 
 
-async def test_task_on_a_node_running_an_older_release_is_returned_without_check_results() -> None:
+async def test_task_whose_node_lists_no_checks_is_returned_without_check_results() -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.json_response({"state": "running"})
 
