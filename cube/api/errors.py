@@ -17,6 +17,7 @@ from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.parsing.tree_reader import closest_name
 from cube.model.phrases import TRY_AGAIN
+from cube.model.spelling import JOB_FILE, Spelling
 from cube.model.views.answers import ProblemError, ProblemView
 from cube.ports.blob_parts import DiskFailed
 
@@ -218,15 +219,17 @@ def refused(rejected: Rejected) -> Problem:
     return Problem(code, rejected.message)
 
 
-def job_problem(error: BadConfig, code: str = "invalid_job") -> Problem:
+def job_problem(
+    error: BadConfig, code: str = "invalid_job", spelling: Spelling = JOB_FILE
+) -> Problem:
     """Return one Problem that lists all of a job's validation errors."""
     errors = tuple(
-        ProblemError(pointer_of(item.path), item.problem, item.path, item.hint)
+        ProblemError(pointer_of(item.path), item.problem, spelling.path(item.path), item.hint)
         for item in error.errors
     )
-    first = error.errors[0]
+    first = errors[0]
     more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
-    return Problem(code, f"{first.path}: {first.problem}{more}", hint=first.hint, errors=errors)
+    return Problem(code, f"{first.path}: {first.detail}{more}", hint=first.hint, errors=errors)
 
 
 def invalid(key: str, problem: str) -> Problem:

@@ -8,7 +8,7 @@ import contextlib
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.forwarding import read_from
-from cube.api.render import advice_of, explanation_view
+from cube.api.render import explanation_view
 from cube.asyncutil.timeouts import within
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
@@ -72,18 +72,15 @@ async def refusals_here(call: Call, job: Job) -> list[ExplanationView]:
                 ExplanationKind.REFUSED,
                 f"Cube refused a connection to {_DESTINATIONS[refused]} on {where} in the last hour",
                 suggestions=_hints(call, job, group) if refused is Refused.METADATA else (),
-            ),
-            advice_of(job),
+            )
         )
         for (group, refused), numbers in sorted(slots.items())
     ]
 
 
 def _hints(call: Call, job: Job, group: str) -> tuple[str, ...]:
-    hint = (
-        f"if {group} needs it, set groups.{group}.docker.metadata = true, and "
-        '[drivers.docker] allow = ["metadata"] on its nodes'
-    )
+    setting = job.spelling.setting("docker.metadata", "true", group)
+    hint = f'if {group} needs it, set {setting}, and [drivers.docker] allow = ["metadata"] on its nodes'
     app = owner_of(call.state.apps, NameKind.JOB.of(job.name))
     return (hint, f"cube app grant {app} allow=metadata") if app else (hint,)
 

@@ -13,7 +13,6 @@ import msgspec
 
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
-from cube.compose.terms import Advice, advice_for
 from cube.jobfile.render import render as render_spec
 from cube.model import exposure
 from cube.model.autoscaling import describe, describe_policy
@@ -140,7 +139,7 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.reason,
         version.digests,
         name_of(state, version.actor),
-        tuple(map(advice_of(job), exposure.notices(job.spec, version.spec))),
+        tuple(exposure.notices(job.spec, version.spec, job.spelling)),
     )
 
 
@@ -169,24 +168,19 @@ def scaling_views(job: Job) -> tuple[ScalingView, ...]:
     )
 
 
-def advice_of(job: Job | None) -> Advice:
-    """Return a function that rewrites advice to use the keys of the job's file format."""
-    return str if job is None else advice_for(job.spec, job.versions[-1].format)
-
-
-def explanation_view(explanation: Explanation, advice: Advice = str) -> ExplanationView:
+def explanation_view(explanation: Explanation) -> ExplanationView:
     return ExplanationView(
         job=explanation.job,
         group=explanation.group,
         slots=explanation.slots,
         kind=explanation.kind,
-        summary=advice(explanation.summary),
+        summary=explanation.summary,
         reasons=_reasons(explanation.reasons),
         nodes=tuple(
             NodeReasons(node.node_id, node.node, _reasons(node.reasons))
             for node in explanation.nodes
         ),
-        suggestions=tuple(map(advice, explanation.suggestions)),
+        suggestions=explanation.suggestions,
         since=rfc3339(explanation.since_ms),
     )
 

@@ -9,6 +9,7 @@ from cube.cli.exits import USAGE, CommandError, clean
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.images.repository import short
 from cube.model.reasons import TaskReason
+from cube.model.spelling import Spelling
 from cube.model.units import plural, whole_number
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
@@ -170,6 +171,12 @@ def version_number(text: str, job: str) -> int:
     if not number:
         raise CommandError(USAGE, f"{text!r} is not a version", hint=f"cube job versions {job}")
     return number
+
+
+def spelling_of(job: JobView) -> Spelling:
+    """Return the names that the job's keys have in its file."""
+    aliases = {name: spec_of(job, name).get("aliases", ()) for name in job.groups}
+    return Spelling(job.format, job.name, aliases)
 
 
 def spec_of(job: JobView, group: str) -> Mapping[str, Any]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from cube.cli.exits import clean
@@ -13,14 +11,12 @@ from cube.model.units import plural
 from cube.model.views.notifications import AttentionView
 
 
-def print_problems(
-    found: AttentionView, own_command: str, reword: Callable[[str], str] = str
-) -> None:
+def print_problems(found: AttentionView, own_command: str) -> None:
     """Print a line for each problem, and the command to try unless that is `own_command`."""
     for one in found.items:
         separator = "; " if one.code == FindingCode.WARNING else ": "
         text = separator.join(filter(None, (one.summary, one.detail)))
-        out(f"{'note:' if one.expected else '!'} {reword(clean(text))}")
+        out(f"{'note:' if one.expected else '!'} {clean(text)}")
         if one.command not in (own_command, "cube status"):
             out(f"  try: {clean(one.command)}")
     if found.more:

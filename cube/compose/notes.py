@@ -32,7 +32,7 @@ class Note(msgspec.Struct, frozen=True):
     """A sentence about the setting at `path`.
 
     Notes with the same `topic` share one line, although their sentences differ. That line is the
-    topic, with their `subject`s in place of its `{}`.
+    topic, a format string, filled in with their `subject`s.
     """
 
     path: str
@@ -67,7 +67,7 @@ def _line(notes: Sequence[Note], names_max: int) -> str:
     first = notes[0]
     sentence = first.sentence
     if any(note.sentence != sentence for note in notes):
-        return first.topic.replace("{}", each_once(note.subject for note in notes), 1)
+        return first.topic.format(each_once(note.subject for note in notes))
     places = [place for note in notes if (place := _IN_SERVICE.fullmatch(note.path))]
     if len(notes) == 1 or len(places) < len(notes):
         return f"{each_once(note.path for note in notes)}: {sentence}"

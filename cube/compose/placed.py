@@ -135,13 +135,13 @@ class PlacedErrors(Errors):
         self.places: dict[str, str] = {}
         self._reported: set[tuple[str, str]] = set()
 
-    def add(self, path: str, problem: str, hint: str = "") -> None:
+    def add(self, path: str, problem: str, hint: str = "", *, is_unknown_key: bool = False) -> None:
         error_key = (self.at(path), problem)
         if error_key in self._reported:
             return
         if not self.full:  # errors beyond the limit are counted but not stored
             self._reported.add(error_key)
-        super().add(error_key[0], problem, hint)
+        super().add(error_key[0], problem, hint, is_unknown_key=is_unknown_key)
 
     def at(self, path: str) -> str:
         """Return the source location of a path in the merged tree."""

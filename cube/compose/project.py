@@ -28,13 +28,12 @@ from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, 
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
-from cube.compose.terms import error_in_compose_terms
 from cube.compose.volume_drivers import driver_mount
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.jobfile.volumes import VOLUME
 from cube.model.checkouts import Checkout
-from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
+from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import (
     GROUPS_MAX,
     MOUNTS_MAX,
@@ -47,6 +46,7 @@ from cube.model.job import (
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.security.variables import embedded_values, may_be_password
+from cube.model.spelling import COMPOSE_FILE
 from cube.model.storage.stored_values import NAMES_MAX, STORE_BYTES_MAX, StoredKind
 
 FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
@@ -667,15 +667,13 @@ def _spec(reading: Reading) -> JobSpec:
     taken = [error.path for error in errors]
     spec = None
     try:
-        spec = parse_tree(reading.job)
+        spec = parse_tree(reading.job, COMPOSE_FILE)
     except BadConfig as bad:
         for error in bad.errors:
             path = reading.errors.at(reading.origin(error.path))
             if not any(_within(path, other) or _within(other, path) for other in taken):
-                # An unknown key is under `x-cube`, where the keys of a job file are the right ones.
-                reword = str if error.problem == UNKNOWN_KEY else error_in_compose_terms
-                hint = _MOVE_TO_VOLUME if _is_volume_key_in_group(error) else reword(error.hint)
-                errors.append(ConfigError(path, reword(error.problem), hint))
+                hint = _MOVE_TO_VOLUME if _is_volume_key_in_group(error) else error.hint
+                errors.append(ConfigError(path, error.problem, hint))
     if errors:
         more = len(errors) - ERRORS_MAX + reading.errors.more
         errors = errors[:ERRORS_MAX]
@@ -688,7 +686,7 @@ def _spec(reading: Reading) -> JobSpec:
 
 def _is_volume_key_in_group(error: ConfigError) -> bool:
     key = error.path.split(".", 2)[-1] if error.path.startswith("groups.") else ""
-    return error.problem == UNKNOWN_KEY and key in _VOLUME_KEYS
+    return error.is_unknown_key and key in _VOLUME_KEYS
 
 
 def _within(path: str, other: str) -> bool:

@@ -21,6 +21,7 @@ from cube.model.job import ENV_MAX
 from cube.model.parsing import tree_reader
 from cube.model.parsing.tree_reader import INTEGER_MAX, join, kind, shown, spelling_hint
 from cube.model.parsing.tree_text import limited_int
+from cube.model.spelling import INVALID_NAME_CHARS
 from cube.model.storage.stored_values import StoredRef
 
 ITEMS_MAX = 512  # maximum number of items in a list, other than variables
@@ -50,7 +51,6 @@ _BEFORE_OPERATOR = re.compile(
 )
 _TRUE = frozenset({"true", "yes", "y", "on", "1"})
 _FALSE = frozenset({"false", "no", "n", "off", "0"})
-_INVALID_JOB_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
 _INVALID_STORAGE_NAME_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
@@ -459,7 +459,7 @@ def pair(text: str, separators: str) -> tuple[str, str | None]:
 
 def job_name(text: str) -> str:
     """Lowercase the text, and replace characters that are invalid in job or group names with "-"."""
-    return _INVALID_JOB_NAME_CHARS.sub("-", text.lower()).strip("-")
+    return INVALID_NAME_CHARS.sub("-", text.lower()).strip("-")
 
 
 def storage_name(text: str) -> str:

@@ -10,6 +10,7 @@ from cube.jobfile.values import Duration, Integer, Schema, ValueType
 from cube.model.autoscaling import WINDOW_MS_MAX, Autoscale
 from cube.model.job import COUNT_MAX, GroupSpec, JobType
 from cube.model.parsing.tree_reader import Table
+from cube.model.spelling import Spelling
 from cube.model.units import format_duration
 
 SHARE_MIN = 0.01
@@ -37,7 +38,8 @@ class _Share(ValueType):
             return default
         if isinstance(value, int | float) and value is not True and SHARE_MIN <= value <= SHARE_MAX:
             return round(value * 1000)
-        table.error(name, f"must be a {self.description}", "0.7 means 70% of resources.cpu")
+        hint = f"0.7 means 70% of {table.spelling.key('resources.cpu')}"
+        table.error(name, f"must be a {self.description}", hint)
         return default
 
     def render(self, value: Any) -> object:
@@ -65,7 +67,7 @@ AUTOSCALE = Section(
         "cpu",
         field="cpu_permille",
         type=_Share(),
-        help="The target average CPU usage per task, as a fraction of `resources.cpu`.",
+        help="The target average CPU usage per task, as a fraction of its reserved CPU.",
     ),
     Key(
         "scale_down_after",
@@ -86,9 +88,10 @@ def read_autoscale(group: Table) -> Autoscale | None:
     table = group.table("autoscale")
     policy = Autoscale(**AUTOSCALE.read_all(table))
     if group.ok("autoscale") and not table.has("max"):
-        table.error("max", "is required", "set the maximum number of tasks, such as max = 10")
+        hint = f"set the maximum number of tasks, such as {table.spelling.pair('max', 10)}"
+        table.error("max", "is required", hint)
     elif policy.min > policy.max and table.has("max") and table.ok("min", "max"):
-        table.error("min", f"{policy.min} is greater than max = {policy.max}")
+        table.error("min", f"{policy.min} is greater than {table.spelling.pair('max', policy.max)}")
     if policy.scale_down_after_ms > WINDOW_MS_MAX:
         table.error("scale_down_after", f"must be at most {format_duration(WINDOW_MS_MAX)}")
     table.close(_SYNONYMS)
@@ -100,13 +103,13 @@ def check_autoscale(table: Table, group: GroupSpec, job_type: JobType) -> None:
     if group.autoscale is None:
         return
     if table.has("count"):
-        hint = "remove count; to run more tasks, raise autoscale.min"
+        hint = f"remove {table.spelling.key('count')}; to run more tasks, raise autoscale.min"
         table.error("count", "conflicts with autoscale, which sets the count", hint)
-    if obstacle := _obstacle(group, job_type):
+    if obstacle := _obstacle(group, job_type, table.spelling):
         table.error("autoscale", *obstacle)
 
 
-def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
+def _obstacle(group: GroupSpec, job_type: JobType, spelling: Spelling) -> tuple[str, str] | None:
     """Return the problem and a hint, or None if the group can be autoscaled."""
     remove = "remove autoscale"
     if group.everywhere or job_type is JobType.SYSTEM:
@@ -128,6 +131,6 @@ def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
     if not group.resources.expected.cpu_milli:
         return (
             "requires a CPU reservation, because the target is a fraction of the reserved CPU",
-            "set resources.cpu",
+            f"set {spelling.key('resources.cpu')}",
         )
     return None

@@ -58,7 +58,8 @@ def read_docker(table: Table) -> DockerOptions:
     if options.uts == "host":
         for key, value in (("hostname", options.hostname), ("domainname", options.domainname)):
             if value:
-                table.error(key, 'conflicts with uts = "host"', "remove one of them")
+                uts = table.spelling.pair("uts", '"host"')
+                table.error(key, f"conflicts with {uts}", "remove one of them")
     table.close({"network": "network_mode", "shm": "shm_size", "swap": "memory_swap"})
     return options
 

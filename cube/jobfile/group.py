@@ -166,6 +166,7 @@ def _working_dir(table: Table, driver: DriverName) -> str:
 
 
 def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
+    spelling = table.spelling
     for limit in group.ulimits:
         if limit.name in {other.name for other in group.docker.ulimits}:
             path = f"{table.at('docker')}.ulimits.{limit.name}"
@@ -176,27 +177,33 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
                 "depends_on_started", f"{name} is not in depends_on", "add it to depends_on"
             )
     is_everywhere = group.everywhere or job_type is JobType.SYSTEM
-    subject = "a system job" if job_type is JobType.SYSTEM else "a group with everywhere = true"
+    subject = (
+        "a system job" if job_type is JobType.SYSTEM else f"a group with {spelling.everywhere}"
+    )
     if is_everywhere and table.has("count") and group.count != 1:
-        table.error("count", f"{subject} runs one task on every node", "remove count")
+        table.error(
+            "count", f"{subject} runs one task on every node", f"remove {spelling.key('count')}"
+        )
     if group.everywhere and job_type not in (JobType.SERVICE, JobType.SYSTEM):
-        hint = 'to run it once on each node, use type = "service" and one_shot = true'
+        service = spelling.pair(spelling.path("type"), '"service"')
+        one_shot = spelling.setting("one_shot", "true")
+        hint = f"to run it once on each node, use {service} and {one_shot}"
         table.error("everywhere", f"has no effect in a job of type {job_type.value}", hint)
     for position, mount in enumerate(group.mounts if group.everywhere else ()):
         if mount.shared:
             table.errors.add(
                 f"{table.at('mounts')}[{position}].shared",
-                "conflicts with everywhere = true: each node has its own volume",
+                f"conflicts with {spelling.everywhere}: each node has its own volume",
                 "remove shared",
             )
     if group.one_shot and job_type is not JobType.SERVICE:
         table.error("one_shot", f"has no effect in a job of type {job_type.value}", "remove it")
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
-        table.error(
-            "one_shot", 'conflicts with restart.policy = "always"', 'use "on-failure" or "never"'
-        )
+        always = spelling.setting("restart.policy", '"always"')
+        table.error("one_shot", f"conflicts with {always}", 'use "on-failure" or "never"')
     if group.time_limit_ms and not (group.one_shot or job_type in (JobType.BATCH, JobType.CRON)):
-        hint = 'set type = "batch", type = "cron" or one_shot = true'
+        types = spelling.pair(spelling.path("type"), '"batch" or "cron"')
+        hint = f"set {types}, or {spelling.setting('one_shot', 'true')}"
         table.error("time_limit", "applies only to tasks that run to completion", hint)
     if group.docker != DockerOptions():
         _check_docker_conflicts(table.table("docker"), group)
@@ -212,12 +219,10 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     if is_everywhere:
         table.error("at_most_one", f"{subject} runs one task on every node")
     elif group.count > 1 and table.ok("count"):
-        table.error("at_most_one", f"requires count = 1, not {group.count}")
+        table.error("at_most_one", f"requires {spelling.setting('count', 1)}, not {group.count}")
     if group.update.order is UpdateOrder.START_FIRST:
-        table.error(
-            "at_most_one",
-            'conflicts with update.order = "start-first", which briefly runs two tasks',
-        )
+        order = spelling.setting("update.order", '"start-first"')
+        table.error("at_most_one", f"conflicts with {order}, which briefly runs two tasks")
 
 
 def _check_docker_conflicts(table: Table, group: GroupSpec) -> None:
@@ -229,9 +234,8 @@ def _check_docker_conflicts(table: Table, group: GroupSpec) -> None:
             'use "bridge" or "host", or remove the ports',
         )
     if group.docker.memory_swap_bytes and not group.memory_max_bytes:
-        table.error(
-            "memory_swap", "has no effect without a memory limit", "set resources.memory_max"
-        )
+        hint = f"set {table.spelling.key('resources.memory_max')}"
+        table.error("memory_swap", "has no effect without a memory limit", hint)
 
 
 def _on_partition(at_most_one: bool) -> OnPartition:
@@ -255,7 +259,8 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
         return image, command, entrypoint
     if driver is DriverName.DOCKER:
         if not table.has("image"):
-            hint = 'to run the command without a container, set driver = "process"'
+            process = table.spelling.setting("driver", '"process"')
+            hint = f"to run the command without a container, set {process}"
             table.error("image", "is required by the docker driver", hint if command else "")
     else:
         if table.ok("command") and not (command and command[0]):
@@ -291,7 +296,8 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
                 env[name] = SecretRef(ENV_SECRET.read(inner, "secret", ""))
             inner.close()
         elif (text := as_text(value)) is None:
-            accepted = "text, a number, {secret = …} or {service = …}"
+            secret, service = (table.spelling.pair(key, "…") for key in ("secret", "service"))
+            accepted = f"text, a number, {{{secret}}} or {{{service}}}"
             table.error(name, f"must be {accepted}, not {kind(value)}")
         elif problem := text_problem(text, chars_max=ENV_VALUE_CHARS_MAX, lines=True):
             table.error(name, problem)
@@ -334,15 +340,17 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, A
         assumed_memory_bytes=0 if table.has("memory") else min(memory, memory_max or memory),
     )
     if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
+        reserved = table.spelling.setting("resources.cpu", f"{resources.cpu_milli / 1000:g}")
         table.error(
             "cpu_max",
-            f"{cpu_max / 1000:g} is less than cpu = {resources.cpu_milli / 1000:g}",
+            f"{cpu_max / 1000:g} is less than {reserved}",
             "raise the limit, or lower the reservation",
         )
     if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
+        reserved = table.spelling.setting("resources.memory", exact_size(resources.memory_bytes))
         table.error(
             "memory_max",
-            f"{exact_size(memory_max)} is less than memory = {exact_size(resources.memory_bytes)}",
+            f"{exact_size(memory_max)} is less than {reserved}",
             "raise the limit, or lower the reservation",
         )
     is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN
@@ -406,20 +414,24 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
     )
     spec = UpdatePolicy(**fields, is_adaptive=not table.has("min_healthy"))
     if count is not None and spec.canaries > count and table.ok("canaries"):
-        table.error("canaries", f"{spec.canaries} is greater than count = {count}")
+        table.error(
+            "canaries", f"{spec.canaries} is greater than {table.spelling.setting('count', count)}"
+        )
+    longer = table.spelling.setting("update.deadline", f'"{format_duration(deadline_ms)}"')
     if spec.min_healthy_ms >= spec.deadline_ms and table.ok("min_healthy", "deadline"):
         table.error(
             "min_healthy",
             "must be less than deadline, otherwise no task can become healthy in time",
-            f'set deadline = "{format_duration(deadline_ms)}", or remove it',
+            f"set {longer}, or remove it",
         )
     for position, check in enumerate(checks if table.ok("deadline") else ()):
         if check.start_period_ms >= spec.deadline_ms:
+            deadline = table.spelling.setting("update.deadline", format_duration(spec.deadline_ms))
             group.errors.add(
                 f"{group.at('checks')}[{position}].start_period",
-                f"must be less than update.deadline = {format_duration(spec.deadline_ms)}, "
+                f"must be less than {deadline}, "
                 "or a slow start will cause the update to be rolled back",
-                f'set update.deadline = "{format_duration(deadline_ms)}", or remove it',
+                f"set {longer}, or remove it",
             )
     table.close(
         {"max_parallel": "parallelism", "canary": "canaries", "failure_action": "on_failure"}

@@ -310,7 +310,7 @@ GROUP = Section(
         "templates",
         type=Boolean(),
         applies=lambda group: group.templates,
-        help="`true` expands placeholders such as `{{.Task.Slot}}` in `env` and `docker.hostname`.",
+        help="`true` expands placeholders such as `{{.Task.Slot}}` in variables and the host name.",
         more="network.md#names",
     ),
     Key(

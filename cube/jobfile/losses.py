@@ -8,6 +8,7 @@ from cube.jobfile.update import reverted_edits
 from cube.model.job import JobSpec
 from cube.model.origin import describe_origin, origins_differ
 from cube.model.protection import removals
+from cube.model.spelling import Spelling
 from cube.model.storage.anonymous import abandoned_data
 from cube.model.storage.volumes import storage_changes
 from cube.model.units import plural
@@ -47,6 +48,7 @@ def prepare(
     job: JobView,
     old: JobSpec,
     new: JobSpec,
+    spelling: Spelling,
     origin: str,
     anonymous: Iterable[tuple[str, str, str]] = (),
     *,
@@ -64,8 +66,8 @@ def prepare(
         if is_harmless
         else tuple(_signs_of_unrelated_job(job, origin, new.groups)),
         losses=(
-            *removals(old, new, only_whole=True),
-            *reverted_edits(job.edits, old, new),
+            *removals(old, new, spelling, only_whole=True),
+            *reverted_edits(job.edits, old, new, spelling),
             *storage_changes(old, new),
             *abandoned_data(old, new, anonymous),
         ),

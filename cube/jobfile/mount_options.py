@@ -70,6 +70,7 @@ def _check_filesystem(table: Table, mount: MountSpec) -> None:
             "options", "contains a password, which anyone with read access could see", secret_hint
         )
     elif flag := filesystems.host_flag(mount.options):
-        table.error("options", f"{shown(flag)} applies only to bind mounts", 'write type = "bind"')
+        bind = table.spelling.pair("type", '"bind"')
+        table.error("options", f"{shown(flag)} applies only to bind mounts", f"write {bind}")
     if mount.options_secret and not NAME.fullmatch(mount.options_secret):
         table.error("options_secret", "is not a valid secret name", NAME_ACCEPTED)

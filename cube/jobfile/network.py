@@ -13,10 +13,8 @@ from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
 from cube.model.parsing.addresses import PORT_MAX, is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
+from cube.model.spelling import Spelling
 
-# cube.compose.terms replaces these hints for compose files.
-ADD_SITE_PORT = "add the port that the program listens on to ports"
-NAME_SITE_PORT = "rename the site's port to http"
 # Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
 # filter and to the engine.
 BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
@@ -140,34 +138,35 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
 def _check_names(table: Table, group: GroupSpec) -> None:
     if "{{" in group.docker.hostname and not group.templates:
         path = join(table.path, "docker.hostname")
-        table.errors.add(path, "contains a placeholder", "set templates = true in the group")
+        hint = f"set {table.spelling.setting('templates', 'true')} in the group"
+        table.errors.add(path, "contains a placeholder", hint)
     for entry in group.network_aliases if group.networks else ():
         if (network := entry.partition(":")[0]) not in group.networks:
             table.error("network_aliases", f"{shown(network)} is not in the group's networks")
     if group.docker.network_mode and group.links and not group.partner:
-        table.error("links", "conflicts with docker.network_mode", "remove one of them")
+        mode_key = table.spelling.key("docker.network_mode")
+        table.error("links", f"conflicts with {mode_key}", "remove one of them")
 
 
 def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     """Reject settings that need the cluster network when the group does not use that network."""
     _check_names(table, group)
     mode = group.docker.network_mode
+    mode_key = table.spelling.key("docker.network_mode")
     if group.internal and (mode or group.driver is DriverName.PROCESS):
-        hint = "remove docker.network_mode, and use the docker driver"
+        hint = f"remove {mode_key}, and use the docker driver"
         table.error("internal", "applies only to containers on the task network", hint)
     if group.partner:
         _check_shared_network(table, group)
     elif mode not in ("", "host"):
-        problem = (
-            f"conflicts with docker.network_mode: other nodes cannot reach a group on {shown(mode)}"
-        )
+        problem = f"conflicts with {mode_key}: other nodes cannot reach a group on {shown(mode)}"
         for key, value in (("aliases", group.aliases), ("networks", group.networks)):
             if value:
                 table.error(key, problem, "remove one of them")
         for variable in group.env_services:
             path = join(join(table.at("env"), variable), "service")
             service_problem = (
-                f"conflicts with docker.network_mode: services cannot be reached from {shown(mode)}"
+                f"conflicts with {mode_key}: services cannot be reached from {shown(mode)}"
             )
             table.errors.add(path, service_problem, "remove one of them")
         for name, port in group.ports.items():
@@ -177,13 +176,22 @@ def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     _check_sites(table, group)
 
 
+def _site_port_hint(group: GroupSpec, spelling: Spelling) -> str:
+    if any(port.protocol is Protocol.TCP for port in group.ports.values()):
+        if spelling.is_compose:
+            return "list only the site's port in expose, or give it name: http in ports"
+        return "rename the site's port to http"
+    if spelling.is_compose:
+        return 'add expose: ["PORT"], with the port that the service listens on'
+    return "add the port that the program listens on to ports"
+
+
 def _check_sites(table: Table, group: GroupSpec) -> None:
     if group.ingress_image_port:
         if group.driver is DriverName.PROCESS or group.docker.network_mode:
             table.error("ingress_image_port", "applies only to containers on the task network")
     elif group.ingress and table.ok("ports") and not site_port(group):
-        has_tcp = any(port.protocol is Protocol.TCP for port in group.ports.values())
-        hint = NAME_SITE_PORT if has_tcp else ADD_SITE_PORT
+        hint = _site_port_hint(group, table.spelling)
         table.error("ingress", "requires a tcp port named http, or exactly one tcp port", hint)
     if group.ingress_h2c and group.ingress_tls:
         hint = "remove it; sites use HTTP/2 over TLS if the tasks support it"

@@ -43,7 +43,6 @@ from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
 _VOLUME_ACCEPTED = "accepted: letters, digits, -, _ and ., 2 to 128 characters"
-_NO_MOUNTS = 'a process uses the node\'s file system; for other mounts, set driver = "docker"'
 _CONDITION_SYNONYMS = {"key": "attribute", "op": "operator", "target": "attribute"}
 _NODE_FACTS = ("id", "name", "os", "arch")
 _NODE_ATTRIBUTE = re.compile(r"node\.(?:labels\.[^\s]{1,128}|(?!labels$)[a-z_]{1,40})")
@@ -119,9 +118,9 @@ def _validate_port_check(
         elif ports[check.port].protocol is not Protocol.TCP:
             table.error("port", f"a {check.type.value} check requires a tcp port")
     if table.has("command"):
-        table.error("command", "applies only to exec checks", 'set type = "exec"')
+        table.error("command", "applies only to exec checks", _set(table, "type", "exec"))
     if check.type is CheckType.TCP and table.has("path"):
-        table.error("path", "applies only to http checks", 'set type = "http"')
+        table.error("path", "applies only to http checks", _set(table, "type", "http"))
 
 
 # -- mounts -----------------------------------------------------------------------------------
@@ -196,7 +195,9 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         table.close(synonyms)
         return stored
     if driver is DriverName.PROCESS:
-        table.error("type", "the process driver can mount only secrets and configs", _NO_MOUNTS)
+        docker = table.spelling.setting("driver", '"docker"')
+        hint = f"a process uses the node's file system; for other mounts, set {docker}"
+        table.error("type", "the process driver can mount only secrets and configs", hint)
     has_owner = type_ in (MountType.TMPFS, MountType.VOLUME)
     owner_keys = () if has_owner else ("mode", "uid", "gid")
     for key in owner_keys:
@@ -231,9 +232,15 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
     if mount.create and ":" in mount.source + mount.target:
         table.error("create", "cannot be used with a path that contains a colon")
     if mount.shared and not mount.is_sticky and table.ok("type"):
-        table.error("shared", "applies only to volumes and to bind mounts with create = true")
+        create = table.spelling.pair("create", "true")
+        table.error("shared", f"applies only to volumes and to bind mounts with {create}")
     table.close(synonyms)
     return mount
+
+
+def _set(table: Table, key: str, value: str) -> str:
+    """Return the hint to set one of the table's own keys."""
+    return f"set {table.spelling.pair(key, shown(value))}"
 
 
 def _validate_mount_source(table: Table, mount: MountSpec) -> None:
@@ -248,7 +255,9 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
         table.error(
             "source",
             f"{shown(mount.source)} is not a valid volume name",
-            'to mount a host path, set type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
+            f"to mount a host path, {_set(table, 'type', 'bind')}"
+            if "/" in mount.source
+            else _VOLUME_ACCEPTED,
         )
     elif mount.type is MountType.VOLUME and mount.source.startswith(VOLUME_PREFIX):
         problem = f"names that begin with {VOLUME_PREFIX} are reserved for project files"
@@ -318,7 +327,11 @@ def _condition(table: Table) -> tuple[str, Operator, str | tuple[str, ...]]:
         return attribute, operator, ""
     text = as_text(value)
     if text is None:
-        hint = 'to match several values, set operator = "in"' if isinstance(value, list) else ""
+        hint = (
+            f"to match several values, {_set(table, 'operator', 'in')}"
+            if isinstance(value, list)
+            else ""
+        )
         table.error("value", f"must be text or a number, not {kind(value)}", hint)
     elif problem := text_problem(text):
         table.error("value", problem)

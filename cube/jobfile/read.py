@@ -36,6 +36,7 @@ from cube.model.network import service_names
 from cube.model.parsing import patterns
 from cube.model.parsing.tree_reader import Errors, Table, as_text, join, kind, shown, text_problem
 from cube.model.parsing.tree_text import json_tree, toml_tree
+from cube.model.spelling import JOB_FILE, Spelling
 
 META_MAX = 64
 META_KEY_CHARS_MAX = 128
@@ -68,9 +69,9 @@ def parse_json(data: bytes) -> JobSpec:
     return parse_tree(json_tree(data))
 
 
-def parse_tree(tree: object) -> JobSpec:
+def parse_tree(tree: object, spelling: Spelling = JOB_FILE) -> JobSpec:
     """Parse a job from a tree of dicts, lists and scalars. Raise BadConfig listing all errors."""
-    errors = Errors()
+    errors = Errors(spelling)
     spec = read_job(Table(errors, "", tree))
     errors.raise_if_any()
     size = len(msgspec.json.encode(spec))
@@ -102,9 +103,10 @@ def read_job(root: Table) -> JobSpec:
     job = with_leases(JobSpec(**fields), tables, root.errors)
     for group_name, group in job.groups.items():
         if job.cron is not None and job.cron.overlap is Overlap.ALLOW and group.at_most_one:
+            overlap = root.spelling.pair(root.spelling.path("cron.overlap"), '"allow"')
             root.errors.add(
                 f"groups.{group_name}.at_most_one",
-                'conflicts with cron.overlap = "allow", which briefly runs two tasks',
+                f"conflicts with {overlap}, which briefly runs two tasks",
             )
     check_proxy_load(root, job.groups.values())
     root.close(_SYNONYMS)
@@ -135,9 +137,10 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
             root.error("cron", f'applies only to jobs of type "cron", not {type_.value}')
         return None
     if not has_cron:
-        root.error(
-            "cron", 'is required by type = "cron"', 'write schedule = "*/5 * * * *" in [cron]'
-        )
+        spelling = root.spelling
+        cron_type = spelling.pair(spelling.path("type"), '"cron"')
+        example = spelling.pair(spelling.path("cron.schedule"), '"*/5 * * * *"')
+        root.error("cron", f"is required by {cron_type}", f"write {example}")
         return None
     table = root.table("cron")
     fields = CRON.read_all(table)
@@ -355,9 +358,11 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
         if not group.partner:
             continue
         partner, problem, hint = groups.get(group.partner), "", ""
+        spelling = tables[name].spelling
+        mode = "service" if spelling.is_compose else PARTNER_MODE
         if partner is None:
             problem = f"the job has no group named {group.partner}"
-            hint = tables[name].errors.name_hint(group.partner, groups, f"{PARTNER_MODE}:")
+            hint = tables[name].errors.name_hint(group.partner, groups, f"{mode}:")
         elif group.partner == name:
             problem = "a group cannot refer to itself"
         elif partner.driver is DriverName.PROCESS or partner.docker.network_mode == "host":
@@ -365,13 +370,11 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
             hint = 'write "host" here too'
         elif partner.partner:
             problem = f"{group.partner} shares the network of {partner.partner}"
-            hint = f'write "{PARTNER_MODE}:{partner.partner}"'
+            hint = f'write "{mode}:{partner.partner}"'
         elif group.everywhere != partner.everywhere:
             lone = name if group.everywhere else group.partner
             problem = f"{lone} runs on every node, but the other group does not"
-            hint = (
-                "set everywhere = true in both groups, because their tasks share networks in pairs"
-            )
+            hint = f"set {spelling.everywhere} in both groups, because their tasks share networks in pairs"
         elif group.autoscale or partner.autoscale:
             problem = f"{name if group.autoscale else group.partner} is autoscaled"
             hint = "give both groups a fixed count, because their tasks share networks in pairs"

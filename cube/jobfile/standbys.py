@@ -39,11 +39,8 @@ def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> Jo
             groups[name] = _leased(groups[name], tables[name], declared)
     for name, table in tables.items():
         if table.has("lost_after") and not groups[name].is_leased and table.ok("on_partition"):
-            table.error(
-                "lost_after",
-                'requires on_partition = "stop"',
-                "set on_partition, or remove lost_after",
-            )
+            stop = errors.spelling.setting("on_partition", '"stop"')
+            table.error("lost_after", f"requires {stop}", "set on_partition, or remove lost_after")
     return replace(job, groups=groups)
 
 
@@ -112,9 +109,8 @@ def _check_interval(declared: DeclaredSet, errors: Errors) -> None:
     interval_ms = declared.interval_ms(INTERVAL_MS_MIN)
     for name, options in declared.automatic.items():
         if options.standby_ms == 0:
-            errors.add(
-                _path(name, "max_loss"), 'conflicts with standby = "off"', "remove one of them"
-            )
+            off = errors.spelling.pair("standby", '"off"')
+            errors.add(_path(name, "max_loss"), f"conflicts with {off}", "remove one of them")
         elif options.max_loss_ms < (own_ms := options.standby_ms or interval_ms):
             problem = f"must be at least the standby's interval, {exact_duration(own_ms)}"
             errors.add(

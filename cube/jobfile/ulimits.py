@@ -50,7 +50,8 @@ def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
             if not inner.has("soft"):
                 inner.error("soft", "is required")
             elif hard != -1 and (soft > hard or soft == -1) and inner.ok("soft", "hard"):
-                inner.error("soft", f"{soft} is greater than hard = {hard}", "-1 means unlimited")
+                problem = f"{soft} is greater than {inner.spelling.pair('hard', hard)}"
+                inner.error("soft", problem, "-1 means unlimited")
             inner.close()
             limits.append(Ulimit(name, soft, hard))
         else:

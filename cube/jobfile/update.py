@@ -14,6 +14,7 @@ import msgspec
 from cube.jobfile.diff import SpecChange, spec_changes
 from cube.jobfile.keys import SIZE_KEYS
 from cube.model.job import JobSpec
+from cube.model.spelling import Spelling
 from cube.model.units import exact_size
 
 EDITS_MAX = 32  # maximum number of edited paths recorded per job version; ample for manual updates
@@ -70,12 +71,14 @@ def edits_of(known: Sequence[str], old: JobSpec, new: JobSpec) -> tuple[str, ...
     return tuple(sorted({*known, *short})[:EDITS_MAX])
 
 
-def reverted_edits(edits: Sequence[str], old: JobSpec, new: JobSpec) -> list[str]:
+def reverted_edits(
+    edits: Sequence[str], old: JobSpec, new: JobSpec, spelling: Spelling
+) -> list[str]:
     """Return a `path: message` line for each `cube update` edit that the new spec reverts."""
     if not edits:
         return []
     return [
-        f"{change.path}: {_describe_revert(change)}"
+        f"{spelling.path(change.path)}: {_describe_revert(change)}"
         for change in spec_changes(old, new)
         if change.path in edits
     ]

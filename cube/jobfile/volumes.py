@@ -239,7 +239,8 @@ def _options(table: Table) -> VolumeOptions:
 
 def _for_postgres(table: Table, options: VolumeOptions) -> VolumeOptions:
     if options.max_loss_ms:
-        problem = f'conflicts with standby = "{POSTGRES}", which never loses commits'
+        standby = table.spelling.pair("standby", f'"{POSTGRES}"')
+        problem = f"conflicts with {standby}, which never loses commits"
         table.error("max_loss", problem, "remove it")
     is_set = table.has("failover_after")
     after_ms = options.failover_after_ms if is_set else POSTGRES_FAILOVER_AFTER_MS

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.compose.terms import advice_for
 from cube.manager.host_loss import HostLoss, Lack, MissingPath
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Obstacle
@@ -62,18 +61,9 @@ class Cause(msgspec.Struct, frozen=True):
         return GroupForecastView(group=group, outcome=STAYS_DOWN, reason=self.reason, fix=self.fix)
 
 
-def _is_compose(job: Job) -> bool:
-    return job.versions[-1].format == "compose"
-
-
-def _key(job: Job, group_name: str, key: str) -> str:
-    """Return the path of a group's key, in the terms of the file that the job came from."""
-    return advice_for(job.spec, job.versions[-1].format)(f"groups.{group_name}.{key}")
-
-
 def _set_options(job: Job, volume: str, **options: str) -> str:
     """Say how to set a volume's options in the file that the job came from."""
-    if _is_compose(job):
+    if job.spelling.is_compose:
         pairs = ", ".join(f"{key}: {value}" for key, value in options.items())
         return f"add x-cube: {{{pairs}}} to the volume in the compose file"
     pairs = " and ".join(f'{key} = "{value}"' for key, value in options.items())
@@ -92,7 +82,7 @@ def replica_fix(job: Job, group_name: str) -> str:
         return ""
     if group.count > 1:
         return "to avoid downtime, spread its tasks over several nodes with cube rebalance"
-    return f"to avoid downtime, set {_key(job, group_name, 'count')} to 2"
+    return f"to avoid downtime, set {job.spelling.group(group_name, 'count')} to 2"
 
 
 def quorum_fix(after: HostLoss) -> str:
@@ -185,12 +175,12 @@ def _fix_for(after: HostLoss, job: Job, group_name: str, code: str, node: str) -
     """Say how to remove the obstacle `code`, which keeps the group off `node`."""
     if code in (Obstacle.INELIGIBLE, Obstacle.DRAINING):
         return " and ".join(reopening_commands(after.state.nodes[after.state.node_names[node]]))
-    keys = {key.rpartition(".")[2]: _key(job, group_name, key) for key in _KEYS}
+    keys = {key.rpartition(".")[2]: job.spelling.group(group_name, key) for key in _KEYS}
     return _FIXES.get(code, "add a node").format(node=node, **keys)
 
 
 def no_other_node(job: Job, group_name: str) -> Cause:
-    key = _key(job, group_name, "placement.constraints")
+    key = job.spelling.group(group_name, "placement.constraints")
     has_constraints = bool(job.spec.groups[group_name].placement.constraints)
     fix = "add a node that can run it" + (f", or relax {key}" if has_constraints else "")
     return Cause("no other node can run it", fix)
@@ -199,7 +189,8 @@ def no_other_node(job: Job, group_name: str) -> Cause:
 def of_lack(job: Job, group_name: str, lack: Lack) -> Cause:
     """Return the cause for an image or a host path that the other nodes do not have."""
     if isinstance(lack, MissingPath):
-        fix = f"create it on the other hosts, or use a volume in {_key(job, group_name, 'mounts')}"
+        mounts_key = job.spelling.group(group_name, "mounts")
+        fix = f"create it on the other hosts, or use a volume in {mounts_key}"
         return Cause(f"the node that would take over does not have {lack.path}", fix)
     docker = job.spec.groups[group_name].docker
     image = lack.image.partition("@")[0]  # without its digest
@@ -207,7 +198,8 @@ def of_lack(job: Job, group_name: str, lack: Lack) -> Cause:
     if split_registry(image)[0] or docker.registry_secret:
         fix = f"check that its registry is up, has the image and accepts the login, or {fix}"
     if docker.pull == "never":
-        fix = f"load the image on the other hosts, or remove {_key(job, group_name, 'docker.pull')}"
+        pull = job.spelling.group(group_name, "docker.pull")
+        fix = f"load the image on the other hosts, or remove {pull}"
     return Cause(f"the node that would take over cannot get the image {image}", fix)
 
 
@@ -255,7 +247,7 @@ def _of_sharing(after: HostLoss, job: Job, group_name: str, volume: Volume) -> C
     ]
     cause = _of_volume(after, job, users[0], volume)
     reason = f"it shares volume {link} with {listed(partners, NAMES_SHOWN_MAX)}, and {cause.reason}"
-    if _is_compose(job) and link in copied_volumes(groups[group_name]):
+    if job.spelling.is_compose and link in copied_volumes(groups[group_name]):
         return Cause(reason, f"add :ro wherever those files are mounted, or {cause.fix}")
     return Cause(reason, cause.fix)
 
@@ -265,7 +257,7 @@ def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Ca
     state = after.state
     home = state.name_of_node(volume.node_id)
     volume_set = set_or_alone(state, volume.node_id, volume.name)
-    mounts = _key(job, group_name, "mounts")
+    mounts = job.spelling.group(group_name, "mounts")
     if volume_set.names != volume_set.named_volumes:
         reason = f"it needs a host directory on {home}, which cannot have a standby"
         return Cause(reason, f"use named volumes in {mounts}, and give them a standby")
@@ -274,7 +266,7 @@ def _of_volume(after: HostLoss, job: Job, group_name: str, volume: Volume) -> Ca
     if volume.target:
         reason = f"its data in {volume.target} is in an anonymous volume on {home}"
         return Cause(reason, f"mount a named volume there in {mounts}, and give it a standby")
-    if _is_compose(job) and volume.name.startswith(f"{job.name}."):
+    if job.spelling.is_compose and volume.name.startswith(f"{job.name}."):
         # A project's path has no entry under `volumes` that could ask for a standby.
         fix = f"use a named volume in {mounts}, and give it a standby"
         if any(volume.name in copied_volumes(group) for group in job.spec.groups.values()):
@@ -309,7 +301,7 @@ def _of_standby(
             return Cause(f"the standby of {subject} has no copy yet", "see cube volume ls")
         case Blocker.TOO_OLD | Blocker.SHUT_DOWN:
             reason = f"the standby of {subject} is more than max_loss behind"
-            key = "x-cube.max_loss" if _is_compose(job) else "max_loss"
+            key = "x-cube.max_loss" if job.spelling.is_compose else "max_loss"
             return Cause(reason, f"see cube volume ls, or raise {key}")
         case Blocker.UNACKNOWLEDGED:
             reason = f"an earlier failover of {subject} has not been acknowledged"
@@ -335,7 +327,7 @@ def _of_no_standby(
     state = after.state
     problem = f"{subject} has no standby"
     if limit := standby_limit(state, volume_set):
-        key = "x-cube.standby" if _is_compose(job) else "standby"
+        key = "x-cube.standby" if job.spelling.is_compose else "standby"
         return Cause(
             f"{problem}: {limit}, which is the limit", f'set {key} to "off" for some volumes'
         )

@@ -68,17 +68,17 @@ class DataTooOld(TooOld):
     """An error raised for a state or log from below the oldest supported feature level."""
 
 
-UNKNOWN_KEY = "unknown key"  # a ConfigError.problem for which callers add a hint of their own
-
-
 class ConfigError(Exception):
     """One error in a file, with its location, a description and a hint for fixing it."""
 
-    def __init__(self, path: str, problem: str, hint: str = "") -> None:
+    def __init__(
+        self, path: str, problem: str, hint: str = "", *, is_unknown_key: bool = False
+    ) -> None:
         super().__init__(f"{path}: {problem}" + (f" ({hint})" if hint else ""))
         self.path = path
         self.problem = problem
         self.hint = hint
+        self.is_unknown_key = is_unknown_key
 
 
 class BadConfig(BadBytes):

@@ -21,8 +21,8 @@ from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.middlewares import guards_of
 from cube.model.network.ingress import site_name, site_port
 from cube.model.parsing.addresses import is_loopback
-from cube.model.phrases import WRITE_ANY_PORT
 from cube.model.protection import removals
+from cube.model.spelling import Spelling
 from cube.model.task import Task
 
 
@@ -148,38 +148,41 @@ def loopback_ports(group: GroupSpec | None) -> set[str]:
     return group.ports.keys() - {opening.name for opening in openings(group)}
 
 
-def notices(old: JobSpec, new: JobSpec) -> list[str]:
+def notices(old: JobSpec, new: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` sentence for everything that `new` exposes and `old` does not.
 
     Ports that become private although the file still names them follow, because a file that was
     written for an older release does that without having changed.
     """
-    opened, closed = removals(old, new), []
+    opened = removals(old, new, spelling)
+    closed = []
+    remedy = "list it in ports" if spelling.is_compose else 'write host = "any"'
     for name, group in sorted(new.groups.items()):
         former = old.groups.get(name)
         before, after = openings(former), openings(group)
         if is_on_host(group) and not (former and is_on_host(former)):
             opened.append(
-                f"groups.{name}: exposes every port that the tasks listen on, because they "
+                f"{spelling.group(name)}: exposes every port that the tasks listen on, because they "
                 "use the host's network"
             )
-        opened += [
-            # A site may come from a compose file's labels, so no key is right for every file.
-            f"groups.{name}{'' if one.site else f'.ports.{one.name}'}: {_describe(one, group)}"
-            for one in after
-            if not any(_covers(known, one) for known in before)
-        ]
-        private = group.ports.keys() - {one.name for one in after if not one.site}
+        for opening in after:
+            if not any(_covers(known, opening) for known in before):
+                # A site may come from a compose file's labels, so no key is right for every file.
+                path = spelling.group(name, "" if opening.site else f"ports.{opening.name}")
+                opened.append(f"{path}: {_describe(opening, group)}")
+        private = group.ports.keys() - {opening.name for opening in after if not opening.site}
         closed += [
-            f"groups.{name}.ports.{one.name}: port {one.port.target} is no longer public; to keep "
-            f"it open, {WRITE_ANY_PORT}"
-            for one in before
-            if one.port.any_host and one.name in private and not group.ports[one.name].address
+            f"{spelling.group(name, f'ports.{opening.name}')}: port {opening.port.target} "
+            f"is no longer public; to keep it open, {remedy}"
+            for opening in before
+            if opening.port.any_host
+            and opening.name in private
+            and not group.ports[opening.name].address
         ]
     return opened + closed
 
 
-def bypasses(spec: JobSpec) -> Iterator[str]:
+def bypasses(spec: JobSpec, spelling: Spelling) -> Iterator[str]:
     """Yield a `path: message` warning for each port that bypasses a login or an allow list."""
     for name, group in sorted(spec.groups.items()):
         sites = [site for site in group.ingress if guards_of(group.middlewares, site)]
@@ -187,15 +190,17 @@ def bypasses(spec: JobSpec) -> Iterator[str]:
             continue
         effect = f"which bypasses the protection of https://{sites[0]}"
         if is_on_host(group):
-            yield f"groups.{name}: the tasks listen on the host's network, {effect}"
+            yield f"{spelling.group(name)}: the tasks listen on the host's network, {effect}"
             continue
         own = group.ports.get(site_port(group))
-        for one in {one.name: one for one in openings(group) if one.way is not Way.SITE}.values():
-            is_same = own is None or own.target in one.port.numbers(one.port.target)
-            if is_same and one.port.protocol is Protocol.TCP:
+        for opening in {
+            opening.name: opening for opening in openings(group) if opening.way is not Way.SITE
+        }.values():
+            is_same = own is None or own.target in opening.port.numbers(opening.port.target)
+            if is_same and opening.port.protocol is Protocol.TCP:
                 yield (
-                    f"groups.{name}.ports.{one.name}: the port is also public, {effect}; stop "
-                    "publishing it, or limit it to 127.0.0.1"
+                    f"{spelling.group(name, f'ports.{opening.name}')}: the port is also public, "
+                    f"{effect}; stop publishing it, or limit it to 127.0.0.1"
                 )
 
 

@@ -27,10 +27,6 @@ TRY_AGAIN = "nothing was changed; try again"
 ON_ONE_NODE = "the image is on one node only: "
 MOVE_VOLUME = "cube volume move"
 
-# Parts of advice that cube.compose.terms rewrites for a compose file.
-WRITE_ANY_PORT = 'write host = "any"'
-A_FREE_PORT = "a free one"
-
 
 def check_failed(name: str, answer: str) -> str:
     """Format a task's message such as `check http: status 500`."""

@@ -11,32 +11,35 @@ from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.lifecycle import NodeStatus
 from cube.model.middlewares import Guard, guards_of
 from cube.model.network.ingress import SiteName, covering_site, sites_of
+from cube.model.spelling import Spelling
 from cube.model.units import listed
 
 _NO_LOGIN, _NO_ALLOW_LIST = "removes the login of", "removes the allow list of"
 
 
-def removals(old: JobSpec, new: JobSpec, *, only_whole: bool = False) -> list[str]:
+def removals(
+    old: JobSpec, new: JobSpec, spelling: Spelling, *, only_whole: bool = False
+) -> list[str]:
     """Return a `path: message` sentence for each URL that `new` protects less than `old` does.
 
     `only_whole` omits the routine changes, which are other users and more addresses.
     """
     return [
-        f"groups.{group}: {change} https://{place}"
+        f"{spelling.group(group)}: {change} https://{place}"
         for place, group, before, after in _shared_places(old, new)
         for change in _weakenings(before, after)
         if not only_whole or change in (_NO_LOGIN, _NO_ALLOW_LIST)
     ]
 
 
-def stale_proxies(state: ClusterState, spec: JobSpec) -> list[str]:
+def stale_proxies(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Warn that a proxy keeps its configuration for as long as its agent is out of touch."""
     job = state.job_named(spec.name)
     names = sorted(node.name for node in state.nodes.values() if node.status is NodeStatus.DOWN)
     if job is None or not names:
         return []
     return [
-        f"groups.{group}: if the proxy still runs on {listed(names, NAMES_SHOWN_MAX)}, it serves "
+        f"{spelling.group(group)}: if the proxy still runs on {listed(names, NAMES_SHOWN_MAX)}, it serves "
         f"https://{place} without the new protection until that node is back"
         for place, group, before, after in _shared_places(job.spec, spec)
         if any(_weakenings(after, before))

@@ -89,6 +89,11 @@ class Spelling(msgspec.Struct, frozen=True):
     def file(self) -> str:
         return "the compose file" if self.is_compose else "the job file"
 
+    @property
+    def everywhere(self) -> str:
+        """Return the setting that runs a group on every node."""
+        return "deploy.mode: global" if self.is_compose else "everywhere = true"
+
     def key(self, path: str) -> str:
         """Spell a path within a group, such as `resources.cpu`."""
         if not self.is_compose:

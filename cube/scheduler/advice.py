@@ -17,6 +17,7 @@ from cube.model.diagnostics.refusals import (
 )
 from cube.model.phrases import IMAGE_CHECK_FAILED
 from cube.model.reasons import TaskReason, task_reason_of
+from cube.model.spelling import Spelling
 
 
 def is_job_error(code: str) -> bool:
@@ -24,30 +25,32 @@ def is_job_error(code: str) -> bool:
     return code in IMAGE_ERRORS or code in KEYS or code in BAD_OPTION
 
 
-def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
+def advice(failure: Reason | None, group: str, task: str, spelling: Spelling) -> tuple[str, ...]:
     """Return advice on which commands to run or which job file keys to change.
 
     `group` and `task` are the names of the group and the task.
     """
     code = "" if failure is None else failure.code
-    start_advice = start_failure_advice(code, group)
+    start_advice = start_failure_advice(code, group, spelling)
     if start_advice is not None:
         return start_advice
+    checks = spelling.group(group, "checks")
     if failure is not None and failure.message.startswith(IMAGE_CHECK_FAILED):
+        off = "disable: true" if spelling.is_compose else "false"
         return (
             f"cube logs {task}",
-            f"this is the image's HEALTHCHECK; in the job file, groups.{group}.checks replaces it, and "
-            f"groups.{group}.docker.healthcheck = false turns it off",
+            f"this is the image's HEALTHCHECK; in {spelling.file}, {checks} replaces it, and "
+            f"{spelling.setting('docker.healthcheck', off, group)} turns it off",
         )
     if task_reason_of(code) in (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING):
         return (
             f"cube logs {task}",
-            f"check groups.{group}.checks in the job file; if the task starts slowly, raise start_period",
+            f"check {checks} in {spelling.file}; if the task starts slowly, raise start_period",
         )
     return (f"cube logs {task}",)
 
 
-def platform_advice(group: str, node_platform: str = "") -> tuple[str, ...]:
+def platform_advice(group: str, spelling: Spelling, node_platform: str = "") -> tuple[str, ...]:
     """Return advice for an image that is built for another architecture than the nodes."""
     flag = f"--platform {node_platform}" if node_platform else "--platform"
     return (
@@ -57,20 +60,20 @@ def platform_advice(group: str, node_platform: str = "") -> tuple[str, ...]:
     )
 
 
-def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
+def start_failure_advice(code: str, group: str, spelling: Spelling) -> tuple[str, ...] | None:
     """Return advice for a task that could not be started, or None for other error codes."""
     if code == "pull_failed":  # a transient failure of the registry or the network
         return (
-            f"check that the registry in groups.{group}.image is correct and reachable",
+            f"check that the registry in {spelling.group(group, 'image')} is correct and reachable",
             "cube image push NAME    uploads an image that exists only on your machine",
         )
     if code == IMAGE_PLATFORM:
-        return platform_advice(group)
+        return platform_advice(group, spelling)
     if code in IMAGE_ERRORS:
         return (
-            f"check the name and tag of groups.{group}.image in the job file",
+            f"check the name and tag of {spelling.group(group, 'image')} in {spelling.file}",
             "cube image push NAME    uploads an image that exists only on your machine",
-            f"for a private registry, set groups.{group}.docker.registry_secret",
+            f"for a private registry, set {spelling.group(group, 'docker.registry_secret')}",
         )
     if code == "image_unavailable":
         return (
@@ -80,10 +83,10 @@ def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
     if code == PORT_TAKEN:
         return (
             "stop the program that uses the port; the task then starts automatically",
-            f"or choose another port in the job file: groups.{group}.ports",
+            f"or choose another port in {spelling.file}: {spelling.group(group, 'ports')}",
         )
     if code in KEYS:
-        return (f"check groups.{group}.{KEYS[code]} in the job file",)
+        return (f"check {spelling.group(group, KEYS[code])} in {spelling.file}",)
     if code in BAD_OPTION:
-        return (f"check groups.{group} in the job file",)
+        return (f"check {spelling.group(group)} in {spelling.file}",)
     return () if code in SELF_EXPLANATORY else None

@@ -10,6 +10,7 @@ from cube.model.job import GroupSpec, JobSpec, JobType
 from cube.model.lifecycle import Health
 from cube.model.network.service_names import NoAddress, split
 from cube.model.parsing.tree_reader import NAME_HINTS_MAX, closest_name, join
+from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
 from cube.scheduler import filters
@@ -204,7 +205,7 @@ def _local_group_name(spec: JobSpec, dependency: str) -> str:
     return group_name if not slash or job_name == spec.name else ""
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each dependency on another job that cannot be met now.
 
     This is not an error, because the dependency may be deployed later. `cube why` shows which
@@ -219,7 +220,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
                     state, job_name, group_name, names_near=len(messages) < NAME_HINTS_MAX
                 )
                 if problem:
-                    messages.append(f"groups.{name}.depends_on: {problem}")
+                    messages.append(f"{spelling.group(name, 'depends_on')}: {problem}")
             if len(messages) == WARNINGS_MAX:
                 return messages
         for variable, text in group.env_services.items():
@@ -227,7 +228,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
                 continue
             service = state.service_named(text, spec.name)
             if isinstance(service, NoAddress):
-                path = join(f"groups.{name}.env", variable)
+                path = join(spelling.group(name, "env"), variable)
                 messages.append(
                     f"{path}: {service.text} yet; the group waits until it is available"
                 )

@@ -20,6 +20,7 @@ from cube.model.ids import JobId, TaskId
 from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import is_loopback
+from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.units import listed
 
@@ -44,7 +45,7 @@ def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[Por
     return None
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` warnings about ports published on nodes outside the task network.
 
     Such a port is not available on every node, or does not reach every task.
@@ -57,12 +58,13 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     is_reachable = not all(map(is_loopback, hosts))
     messages: list[str] = []
     groups = sorted(spec.groups.items())
-    if hosts and (paths := [f"groups.{name}.internal" for name, one in groups if one.internal]):
+    paths = [spelling.group(name, "internal") for name, group in groups if group.internal]
+    if hosts and paths:
         messages.append(
             f"{listed(paths, PATHS_MAX)}: tasks on nodes outside the task network "
             "can still reach the internet; to isolate them, set network_mode to none"
         )
-    paths = [f"groups.{name}.ingress" for name, one in groups if _has_only_site(one)]
+    paths = [spelling.group(name, "ingress") for name, group in groups if _has_only_site(group)]
     if is_reachable and paths:
         messages.append(
             f"{listed(paths, PATHS_MAX)}: on nodes outside the task network, the "
@@ -72,7 +74,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         for name, port in sorted(group.ports.items()):
             if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:
                 continue
-            path = f"groups.{group_name}.ports.{name}.publish"
+            path = spelling.group(group_name, f"ports.{name}.publish")
             if len(hosts) > 1:
                 messages.append(
                     f"{path}: port {port.publish} is reachable only on hosts where {group_name} runs; "

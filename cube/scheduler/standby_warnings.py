@@ -8,7 +8,7 @@ from cube.model.cluster import ClusterState
 from cube.model.images.repository import pushed_platforms
 from cube.model.job import JobSpec
 from cube.model.leases import stopped_within_ms
-from cube.model.parsing.tree_reader import join
+from cube.model.spelling import Spelling
 from cube.model.standby_rules import DeclaredSet, has_two_hosts, standby_sets
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.volumes import volumes_of
@@ -18,21 +18,22 @@ from cube.model.volume_options import borrowed_volumes
 from cube.scheduler.filters import is_suitable_for
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return `path: message` lines about the job's `standby` and `max_loss` keys."""
     messages = []
     for declared in standby_sets(spec):
-        path = join("volumes", declared.requested[0])
-        messages += [f"{path}.standby: {line}" for line in _about_standby(state, spec, declared)]
+        path = spelling.volume(declared.requested[0], "standby")
+        messages += [f"{path}: {line}" for line in _about_standby(state, spec, declared)]
         if declared.databases and (others := _left_behind(spec)):
             names = listed(others, NAMES_SHOWN_MAX)
             messages.append(
-                f"{path}.standby: only the database fails over automatically, not {names}; to "
+                f"{path}: only the database fails over automatically, not {names}; to "
                 "change that, set standby and max_loss for the job's other volumes"
             )
         if automatic := declared.automatic:
-            path = join("volumes", min(automatic, key=lambda name: automatic[name].max_loss_ms))
-            messages += [f"{path}.max_loss: {line}" for line in _about_loss(state, spec, declared)]
+            strictest = min(automatic, key=lambda name: automatic[name].max_loss_ms)
+            path = spelling.volume(strictest, "max_loss")
+            messages += [f"{path}: {line}" for line in _about_loss(state, spec, declared)]
     return messages
 
 

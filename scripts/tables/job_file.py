@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from cube.jobfile.keys import SECTIONS
 from cube.jobfile.reference import default_of, type_of
 from cube.jobfile.section import REQUIRED, Key
+from cube.model.spelling import JOB_FILE, Spelling
 
 NOTHING = "–"
 # Maps the path of each TOML table to a heading and an example. An example is a partial or complete
@@ -231,7 +232,7 @@ def contents(headings: Iterable[str]) -> str:
     return " · ".join(f"[{heading.strip('[]')}](#{anchor})" for heading, anchor in anchors.items())
 
 
-def table(path: str, only: Collection[str] = ()) -> str:
+def table(path: str, only: Collection[str] = (), spelling: Spelling = JOB_FILE) -> str:
     """Return the table of a section's keys, or of those in `only`."""
     lines = ["| key | value | default | what it does |", "|---|---|---|---|"]
     for name, key in SECTIONS[path].documented.items():
@@ -240,11 +241,15 @@ def table(path: str, only: Collection[str] = ()) -> str:
         default = default_of(path, name)
         if default != REQUIRED:
             default = key.default_note or (f"`{default}`" if default else NOTHING)
-        lines.append(f"| `{name}` | {type_of(path, name)} | {default} | {_description(key)} |")
+        if spelling.is_compose:
+            default = default.replace(" = ", ": ")  # a TOML table becomes a YAML map
+        lines.append(
+            f"| `{name}` | {type_of(path, name)} | {default} | {_description(key, spelling)} |"
+        )
     return "\n".join(lines)
 
 
-def _description(key: Key) -> str:
+def _description(key: Key, spelling: Spelling) -> str:
     parts = [key.help]
     if key.process_help is None:
         parts.append("Containers only.")
@@ -252,7 +257,8 @@ def _description(key: Key) -> str:
         text = key.process_help.lstrip("+")
         parts.append(f"Processes: {text[0].lower()}{text[1:]}")
     if key.needs:
-        parts.append(f"Requires {key.needs_note or f'`{key.needs}`'}.")
+        name, _, value = key.needs.partition(" = ")
+        parts.append(f"Requires {key.needs_note or f'`{spelling.setting(name, value)}`'}.")
     if key.more:
         parts.append(f"[More]({key.more})")
     return " ".join(parts)

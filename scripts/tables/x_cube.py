@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tables.job_file import contents, table
 
-from cube.compose.terms import error_in_compose_terms
+from cube.model.spelling import COMPOSE_FILE
 
 
 class Part(NamedTuple):
@@ -147,6 +147,6 @@ services:
 def reference() -> str:
     parts = [contents(part.title for part in PARTS)]
     for title, path, example, keys in PARTS:
-        rows = error_in_compose_terms(table(path, keys)).replace("| table |", "| map |")
+        rows = table(path, keys, COMPOSE_FILE).replace("| table |", "| map |")
         parts += [f"## {title}", f"```yaml\n{example.strip()}\n```", rows]
     return "\n\n".join(parts)

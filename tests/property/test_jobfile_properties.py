@@ -33,6 +33,7 @@ from cube.model.job import (
     RestartCondition,
     UpdateOrder,
 )
+from cube.model.spelling import JOB_FILE
 from tests.support.examples import examples
 
 NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)
@@ -337,7 +338,7 @@ def check_parses(tree: object) -> None:
     if isinstance(spec, JobSpec):
         assert parse_tree(render(spec)) == spec
         assert parse_toml(job_toml(spec).encode()) == spec
-        warnings(spec)
+        warnings(spec, JOB_FILE)
         return
     assert spec
     for error in spec:

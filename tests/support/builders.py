@@ -151,9 +151,9 @@ class Machine:
 
     # Commands that the API, the scheduler and the nodes would send
 
-    def submit(self, spec: JobSpec) -> Outcome:
+    def submit(self, spec: JobSpec, format_: str = "") -> Outcome:
         new_id = JobId(f"job-{spec.name}-{self.state.index}")
-        return self.do(c.SubmitJob(spec, new_id, may_restore_groups=True))
+        return self.do(c.SubmitJob(spec, new_id, format=format_, may_restore_groups=True))
 
     def place(
         self,
@@ -199,9 +199,9 @@ class Machine:
         placed = [task for id_, task in self.state.tasks.items() if id_ not in known]
         return sorted(placed, key=lambda task: task.slot)
 
-    def running(self, spec: JobSpec, *nodes: str) -> list[Task]:
+    def running(self, spec: JobSpec, *nodes: str, format_: str = "") -> list[Task]:
         """Submit the job, place all its tasks with `assign()`, and report them running and healthy."""
-        self.submit(spec)
+        self.submit(spec, format_)
         return [
             self.report(task, "running", health=Health.HEALTHY, handle="4242")
             for name, template in spec.groups.items()

@@ -258,7 +258,7 @@ ONE_ERROR = [
     (
         GROUP + "resources = { memory = '2GiB', memory_max = '1GiB' }",
         "groups.g.resources.memory_max",
-        "1GiB is less than memory = 2GiB",
+        "1GiB is less than resources.memory = 2GiB",
     ),
     (
         GROUP + "resources = { memory = '1MiB', memory_max = '1MiB' }",

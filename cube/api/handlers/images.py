@@ -21,6 +21,7 @@ from cube.model.images.repository import PushedImage, Repository, short, split, 
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
 from cube.model.phrases import listing_hint
+from cube.model.spelling import Spelling
 from cube.model.storage.bundles import bundles_in, is_bundle_repository
 from cube.model.units import listed
 from cube.model.views.answers import Page
@@ -86,7 +87,7 @@ async def show_image(call: Call) -> Reply[RepositoryView]:
     return call.json(view)
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each image tag that is missing from a stored repository.
 
     If the cluster stores the repository but not that tag, the tag is usually a mistake.
@@ -107,7 +108,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         if tags:
             available = listed([f"{own[0]}:{tag}" for tag in tags], WARNING_TAGS_MAX)
             messages.append(
-                f"groups.{name}.image: {group.image} will be pulled from its registry: "
+                f"{spelling.group(name, 'image')}: {group.image} will be pulled from its registry: "
                 f"this cluster has only {available}"
             )
     return messages

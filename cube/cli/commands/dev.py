@@ -28,7 +28,6 @@ from cube.cli.commands.dev_leftovers import (
 )
 from cube.cli.context import Count, Settings, command
 from cube.cli.exits import FAILED, CommandError, print_error
-from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, check_local_processes, read_job
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
@@ -343,9 +342,8 @@ def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
     send_bundles(client, first.to_send)
     store(client, first.name, first.to_store)
     changed = client.submit(first.data, first.content_type, format_=first.format_, origin=FILES)
-    advice = advice_translator(client.job(changed.name))
     for warning in changed.warnings:
-        note(advice(f"warning: {warning}"))
+        note(f"warning: {warning}")
     note(f"Running {changed.name} …")
     watch = Watch(
         client=client,
@@ -355,7 +353,6 @@ def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
         deployment=changed.deployment_id,
         shown=display(settings),
     )
-    watch.advice = advice
     try:
         watch.until_done()
     except CommandError as error:  # Keep the cluster running so that the user can investigate.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, project_environment, real_path
-from cube.cli.job_state import spec_of
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from cube.compose.project import Composed, FilesWanted
     from cube.compose.surroundings import LocalFiles, ProjectInputs
     from cube.model.job import JobSpec
-    from cube.model.views.jobs import JobView
 
 
 def read_compose(
@@ -243,20 +241,6 @@ def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int
     # the path contains a NUL byte, or starts with ~USER for an unknown user
     except (ValueError, RuntimeError) as error:
         raise CommandError(USAGE, f"cannot read {path!r}: {error}") from None
-
-
-def advice_translator(job: JobView) -> Callable[[str], str]:
-    """Return a function that rewrites hints to use the key names of the job's source format.
-
-    Agents do this too, but some hints come from the command line itself.
-    """
-    if job.format != "compose":
-        return str
-    from cube.compose.terms import translator
-
-    return translator(
-        job.name, {name: spec_of(job, name).get("aliases", ()) for name in job.groups}
-    )
 
 
 def override_of(file: str) -> str:

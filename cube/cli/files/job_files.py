@@ -55,14 +55,6 @@ class JobFiles(NamedTuple):
         suffix = Path(self.names[0]).suffix.lower()
         return (self.format_ or _BY_SUFFIX.get(suffix)) == "compose"
 
-    def advice(self, text: str) -> str:
-        """Rewrite a hint about a job to use the key names of the format that these files are in."""
-        if not self.are_compose:
-            return text
-        from cube.compose.terms import to_compose_terms
-
-        return to_compose_terms(text)
-
     def words(self) -> str:
         """Return the command-line arguments that select these files."""
         options = ["--format", self.format_] if self.format_ else []
@@ -258,10 +250,9 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
 
     Report on stderr any ignored keys and any secrets or configs that would have to be stored.
     """
-    from cube.compose.terms import advice_for
     from cube.jobfile.read import parse_json, parse_toml
     from cube.model.diagnostics.warnings import warnings
-    from cube.model.errors import UNKNOWN_KEY, BadConfig
+    from cube.model.errors import BadConfig
 
     found, format_ = _read(files)
     if format_ == "compose":
@@ -283,10 +274,10 @@ def read_spec(files: JobFiles, *, show_all_notes: bool = False) -> JobSpec:
             spec = parse_json(data) if format_ == "json" else parse_toml(data)
         except BadConfig as bad:
             problems = "\n".join(str(error) for error in bad.errors)
-            has_unknown_key = any(error.problem == UNKNOWN_KEY for error in bad.errors)
+            has_unknown_key = any(error.is_unknown_key for error in bad.errors)
             hint = "cube job init --all | less    shows every key" if has_unknown_key else ""
             raise CommandError(USAGE, f"{file} is not a valid job", problems, hint) from None
-    for warning in map(advice_for(spec, format_), warnings(spec)):
+    for warning in warnings(spec, spec.spelling(format_)):
         note(f"warning: {warning}")
     return spec
 

@@ -26,6 +26,7 @@ from cube.cli.job_state import (
     min_healthy_s,
     never_restarts,
     serves,
+    spelling_of,
     summary,
     update_s,
 )
@@ -45,6 +46,7 @@ from cube.model.deployment import start_watch_ms
 from cube.model.diagnostics.refusals import IMAGE_ERRORS, VOLUME_MISSING
 from cube.model.job import UpdatePolicy
 from cube.model.lifecycle import LOOP_CRASHES_MIN, NO_FAILURES
+from cube.model.spelling import JOB_FILE
 from cube.model.task import PULLING
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
@@ -90,8 +92,7 @@ class Watch:
     ) -> None:
         self.awaits_promotion = False
         self.summary = ""
-        # rewrites hints to match the format of the user's job file
-        self.advice: Callable[[str], str] = str
+        self._spelling = JOB_FILE
         self._deployment = deployment
         self._was_open = False  # whether the deployment was ever seen in progress
         # State at the last poll: whether the deployment was running, and whether it replaces tasks.
@@ -141,6 +142,7 @@ class Watch:
             self._attempts_before = {task.id: task.attempt for task in before}
         while True:
             job = self._client.job(self._job)
+            self._spelling = spelling_of(job)
             self._all_tasks = self._client.tasks(self._job)
             tasks = self._current(job, self._all_tasks)
             self._display.update(tasks, _outdated_task_ids(job, tasks))
@@ -399,7 +401,7 @@ class Watch:
             return CommandError(UNPLACED, what, hint=hint)
         limit = format_duration(round(self._timeout_s * 1000))
         if not describe_failures(tasks):
-            why = self.advice(f"{summary(tasks)}, for less than update.min_healthy")
+            why = f"{summary(tasks)}, for less than {self._spelling.key('update.min_healthy')}"
             return CommandError(TIMED_OUT, f"timed out after {limit}", why, hint)
         why = self._describe_failures(tasks)
         return CommandError(
@@ -436,7 +438,7 @@ class Watch:
     def _explain(self) -> None:
         self._display.pause()
         found = self._client.why(self._job).explanations
-        print_explanations(found, lambda line: note(self.advice(line)))
+        print_explanations(found, note)
 
     def _hint(self, tasks: Sequence[TaskView], logs: str) -> str:
         """Return the hint to show after a failure.
@@ -446,8 +448,10 @@ class Watch:
         """
         failed = [task for task in tasks if task.state in ("failed", "rejected")]
         last = max(failed, key=lambda task: task.finished_at or "", default=None)
-        if last is not None and (fixes := start_failure_advice(last.reason, last.group)):
-            return self.advice("\n".join(fixes))
+        if last is not None and (
+            fixes := start_failure_advice(last.reason, last.group, self._spelling)
+        ):
+            return "\n".join(fixes)
         return f"{logs}\ncube why {self._job}" if _has_run(tasks) else f"cube why {self._job}"
 
 

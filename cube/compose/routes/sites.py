@@ -21,6 +21,7 @@ from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec, JobSpec, Protocol
 from cube.model.network.ingress import HTTP_PORT, HTTPS_PORT, is_wildcard, sites_of
+from cube.model.spelling import COMPOSE_FILE
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
 MATCHES_MAX = 512  # maximum number of hosts and paths in a project; they are compared in pairs
@@ -180,9 +181,10 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
             )
     try:
         if not refusal:
-            return _with_users(reading, parse_tree(reading.job), accepted)
+            return _with_users(reading, parse_tree(reading.job, COMPOSE_FILE), accepted)
     except BadConfig as bad:
-        refusal = f"the job would be invalid ({bad.errors[0].path}: {bad.errors[0].problem})"
+        error = bad.errors[0]
+        refusal = f"the job would be invalid ({COMPOSE_FILE.path(error.path)}: {error.problem})"
     reading.job = original
     for choice in accepted:
         choice.refusal = refusal

@@ -197,8 +197,7 @@ def postgres_hint(state: ClusterState, node_id: NodeId, name: str) -> str:
         return ""
     if not _POSTGRES_IMAGE.search(group.image):
         return ""
-    is_compose = job.versions[-1].format == "compose"
-    option = "x-cube: {standby: postgres}" if is_compose else 'standby = "postgres"'
+    option = "x-cube: {standby: postgres}" if job.spelling.is_compose else 'standby = "postgres"'
     return f"set {option} for the volume, so that PostgreSQL is copied without a freeze"
 
 

@@ -12,6 +12,7 @@ from cube.model.autoscaling import TOLERANCE_PERCENT
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.addresses import is_loopback, is_node_loopback
 from cube.model.parsing.tree_reader import join
+from cube.model.spelling import Spelling
 from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.units import listed
 
@@ -30,34 +31,37 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
 )
 
 
-def warnings(spec: JobSpec) -> list[str]:
+def warnings(spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each valid key that is not fully honoured.
 
     Default values never cause a warning.
     """
-    messages = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
+    messages = [
+        *_hidden_domains(spec),
+        *_unshared_volumes(spec, spelling),
+        *_on_one_node(spec, spelling),
+    ]
     messages += _unused_volume_options(spec)
     paths: dict[str, list[str]] = {}  # by message, so that equal warnings share a line
     for name, group in spec.groups.items():
-        base = f"groups.{name}"
-        found = [(path, message) for path, applies, message in _GROUP if applies(group)]
+        caveats = [(path, message) for path, applies, message in _GROUP if applies(group)]
         if spec.is_everywhere(group) and group.update.order is UpdateOrder.START_FIRST:
-            found.append(
+            caveats.append(
                 (
                     "update.order",
                     "updates stop the old task first: the group runs only one task per node",
                 )
             )
-        messages += _autoscale_target(base, group)
+        messages += _autoscale_target(name, group, spelling)
         if group.driver is DriverName.DOCKER:
-            found += _secrets_in_env(group) + _loopback_name_servers(group)
-        for path, message in found:
-            paths.setdefault(message, []).append(f"{base}.{path}")
+            caveats += _secrets_in_env(group) + _loopback_name_servers(group)
+        for path, message in caveats:
+            paths.setdefault(message, []).append(spelling.group(name, path))
         if group.driver is DriverName.PROCESS:
             for port_name, port in group.ports.items():
                 if port.target not in (0, port.host):
                     listens = f"$CUBE_PORT_{port_name.upper().replace('-', '_')}"
-                    path = f"{base}.ports.{port_name}.target"
+                    path = spelling.group(name, f"ports.{port_name}.target")
                     messages.append(
                         f"{path}: a process listens on {listens}; port {port.target} applies only to the "
                         "group's own address"
@@ -65,23 +69,24 @@ def warnings(spec: JobSpec) -> list[str]:
     return messages + [f"{listed(at, PATHS_MAX)}: {message}" for message, at in paths.items()]
 
 
-def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
+def _autoscale_target(name: str, group: GroupSpec, spelling: Spelling) -> list[str]:
     """Warn about a target that the tasks cannot exceed, or that rests on the default reservation."""
     if group.autoscale is None:
         return []
+    path = spelling.group(name, "autoscale.cpu")
     reserved_milli = group.resources.expected.cpu_milli
     target_milli = reserved_milli * group.autoscale.cpu_permille / 1000
     threshold_milli = target_milli * (100 + TOLERANCE_PERCENT) / 100
     if 0 < group.cpu_max_milli <= threshold_milli:
         return [
-            f"{base}.autoscale.cpu: the group can never scale up, because that requires more than "
+            f"{path}: the group can never scale up, because that requires more than "
             f"{threshold_milli / 1000:g} cores per task and the limit is {group.cpu_max_milli / 1000:g}"
         ]
     if reserved_milli == GroupSpec().resources.cpu_milli:
         return [
-            f"{base}.autoscale.cpu: a task reserves only {reserved_milli / 1000:g} cores, so the "
+            f"{path}: a task reserves only {reserved_milli / 1000:g} cores, so the "
             f"target is {target_milli / 1000:g} cores; reserve what a busy task should use, with "
-            "resources.cpu"
+            f"{spelling.key('resources.cpu')}"
         ]
     return []
 
@@ -111,7 +116,7 @@ def _loopback_name_servers(group: GroupSpec) -> list[tuple[str, str]]:
     ]
 
 
-def _unshared_volumes(spec: JobSpec) -> list[str]:
+def _unshared_volumes(spec: JobSpec, spelling: Spelling) -> list[str]:
     """Warn if several groups mount the same unshared volume, since they may get separate copies."""
     messages: list[str] = []
     first: dict[str, str] = {}
@@ -124,8 +129,9 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
                 continue
             other = first.setdefault(mount.source, name)
             if other != name:
+                path = spelling.group(name, f"mounts[{number}]")
                 messages.append(
-                    f"groups.{name}.mounts[{number}]: {other} mounts {mount.source} too; unless both "
+                    f"{path}: {other} mounts {mount.source} too; unless both "
                     "set shared to true, each group may get its own volume on a different node"
                 )
     return messages
@@ -146,7 +152,7 @@ def _unused_volume_options(spec: JobSpec) -> list[str]:
     ]
 
 
-def _on_one_node(spec: JobSpec) -> list[str]:
+def _on_one_node(spec: JobSpec, spelling: Spelling) -> list[str]:
     """Warn about groups whose replicas give no protection against the loss of a node."""
     messages = []
     for name, group in spec.groups.items():
@@ -155,7 +161,7 @@ def _on_one_node(spec: JobSpec) -> list[str]:
             volumes = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
             tasks = "both tasks" if group.count == 2 else f"all {group.count} tasks"
             messages.append(
-                f"groups.{name}.mounts: {tasks} run on the node that has the shared {volumes}, "
+                f"{spelling.group(name, 'mounts')}: {tasks} run on the node that has the shared {volumes}, "
                 "so they will stop together if that node fails"
             )
     return messages

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from cube.model import units
-from cube.model.errors import UNKNOWN_KEY, BadConfig, ConfigError
+from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, RepeatedKeys
+from cube.model.spelling import JOB_FILE, Spelling
 
 # maximum number of errors per file, so that the response to a malicious file stays small
 ERRORS_MAX = 200
@@ -44,10 +45,12 @@ _UNPRINTABLE = re.compile(r"[\x00\ud800-\udfff]")
 class Errors:
     """A collector of the errors in one file.
 
-    It keeps up to ERRORS_MAX errors and only counts the rest.
+    It keeps up to ERRORS_MAX errors and only counts the rest. `spelling` is for the keys that
+    problems and hints mention. An error's path is always its location in the tree.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, spelling: Spelling = JOB_FILE) -> None:
+        self.spelling = spelling
         self.found: list[ConfigError] = []
         self.more = 0
         self._hint_count = 0
@@ -65,9 +68,11 @@ class Errors:
             else ""
         )
 
-    def add(self, path: str, problem: str, hint: str = "") -> None:
+    def add(self, path: str, problem: str, hint: str = "", *, is_unknown_key: bool = False) -> None:
         if len(self.found) < ERRORS_MAX:
-            self.found.append(ConfigError(path or FILE, problem, hint))
+            self.found.append(
+                ConfigError(path or FILE, problem, hint, is_unknown_key=is_unknown_key)
+            )
         else:
             self.more += 1
 
@@ -158,6 +163,7 @@ class Table:
 
     def __init__(self, errors: Errors, path: str, tree: object) -> None:
         self.errors = errors
+        self.spelling = errors.spelling
         self.path = path
         self._known: dict[str, None] = {}
         self._failed: set[str] = set()
@@ -209,9 +215,8 @@ class Table:
             if not isinstance(key, str):
                 self.errors.add(self.path, f"has a key that is {kind(key)}; keys must be strings")
                 continue
-            self.errors.add(
-                self.at(key), UNKNOWN_KEY, _unknown_key_hint(key, known, synonyms or {})
-            )
+            hint = _unknown_key_hint(key, known, synonyms or {})
+            self.errors.add(self.at(key), "unknown key", hint, is_unknown_key=True)
 
     # -- scalars ------------------------------------------------------------------------------
 
@@ -401,7 +406,8 @@ class Table:
         """Read a list of tables, written `[[…]]` in TOML."""
         if isinstance(self._tree.get(key), dict):
             self._known[key] = None
-            self.error(key, "must be a list of tables, not a table", "use [[…]] in TOML")
+            hint = "use a list" if self.spelling.is_compose else "use [[…]] in TOML"
+            self.error(key, "must be a list of tables, not a table", hint)
             return []
         return [Table(self.errors, path, item) for path, item in self.items(key, items_max)]
 

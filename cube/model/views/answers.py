@@ -20,7 +20,7 @@ class Page(msgspec.Struct, Generic[Item], frozen=True):
 class ProblemError(msgspec.Struct, frozen=True):
     """One of several errors in a request.
 
-    `pointer` locates the error, and `path` gives the same location in job file notation.
+    `pointer` locates the error, and `path` gives the same location as a key of the job's file.
     """
 
     pointer: str

@@ -17,6 +17,7 @@ from cube.model.network.addressing import MeshKind, service_address
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
 from cube.model.parsing.addresses import join_address
 from cube.model.parsing.tree_reader import join
+from cube.model.spelling import Spelling
 
 # checking a few nodes is enough, since all nodes outside the task network behave alike
 NODES_CHECKED_MAX = 16
@@ -67,7 +68,7 @@ def address_of(
     return engine_name(service), service.number
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each service reference that no node can resolve."""
     nodes = sorted(state.nodes.values(), key=lambda node: node.name)
     if any(in_mesh(state.settings, node) for node in nodes):
@@ -88,7 +89,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
             ]
             problems = [answer for answer in answers if isinstance(answer, NoAddress)]
             if problems and len(problems) == len(answers):
-                path = join(f"groups.{name}.env", variable)
+                path = join(spelling.group(name, "env"), variable)
                 messages.append(f"{path}: {text} has no stable address: {problems[0].text}")
     return messages
 

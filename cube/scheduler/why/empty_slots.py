@@ -54,7 +54,11 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         *(Reason("volume", entry) for entry in homes),
     ]
     after = f"; last failure: {failure.message}" if failure is not None else ""
-    hints = advice(failure, view.name, view.task_name(slots)) if failure is not None else ()
+    hints = (
+        advice(failure, view.name, view.task_name(slots), view.job.spelling)
+        if failure is not None
+        else ()
+    )
     available = [entry.node for entry in explained if not entry.reasons]
     if available:
         where = f"{available[0]} is" if len(available) == 1 else f"{len(available)} nodes are"
@@ -70,7 +74,11 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     cause = "; ".join(homes if is_said else [*homes, tally(explained)]) + after
     summary = f"{count} cannot be placed: {cause}"
     # cube.manager.suggestions finds further remedies by simulating changes.
-    hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
+    hints = (
+        ()
+        if failure is None
+        else start_failure_advice(failure.code, view.name, view.job.spelling) or ()
+    )
     hints = hints or _platform_hints(view, explained)
     if request.only_on:
         hints = (*hints, *restore_hints(view, slots))
@@ -187,7 +195,8 @@ def _platform_hints(view: GroupView, explained: Sequence[NodeExplanation]) -> tu
     """Return advice if the architecture is the only obstacle on some node."""
     for entry in explained:
         if [reason.code for reason in entry.reasons] == [Obstacle.PLATFORM]:
-            return platform_advice(view.name, view.state.nodes[entry.node_id].processor.native)
+            native = view.state.nodes[entry.node_id].processor.native
+            return platform_advice(view.name, view.job.spelling, native)
     return ()
 
 
@@ -316,7 +325,7 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
             ExplanationKind.FAILING,
             f"{task_count(failed)} failing, next attempt in {left}: {failure_text(failure)}",
             reasons=[*view.failures(failed, LAST), backoff],
-            hints=advice(failure, view.name, view.task_name(failed)),
+            hints=advice(failure, view.name, view.task_name(failed), view.job.spelling),
         )
     if others:
         summary = f"{task_count(others)} completed; starting again in {left}"
@@ -335,7 +344,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
     if not failed:
         return
     failure, name = view.last_failure(failed, LAST), view.task_name(failed)
-    hints = [*advice(failure, view.name, name)]
+    hints = [*advice(failure, view.name, name, view.job.spelling)]
     if all(stays_ended(view.group, last[number]) for number in failed):
         summary = f"{task_count(failed)} failed and will not be restarted: {failure_text(failure)}"
         limit = Reason("restart_policy", 'the restart policy is "never"')

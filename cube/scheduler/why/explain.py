@@ -153,5 +153,5 @@ def _version_hints(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, 
     for task in tasks:
         failure = current_failure(task) if task.version == version else None
         if failure is not None and is_job_error(failure.code):
-            return advice(failure, task.group, task.name)
+            return advice(failure, task.group, task.name, job.spelling)
     return (f"cube logs {job.name} --version {version}",)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 
@@ -86,10 +87,13 @@ def _unresolvable_names(
                 summary = (
                     f"{name} cannot resolve {other_name}.{other.name}: they do not share a network"
                 )
-                quoted_networks = ", ".join(
-                    f'"{network_name}"' for network_name in (*sorted(own_networks), network)
+                spelling = job.spelling
+                value = (
+                    f"add {network}, an external network"
+                    if spelling.is_compose
+                    else json.dumps([*sorted(own_networks), network])
                 )
-                hint = f"in the job file: groups.{name}.networks = [{quoted_networks}]"
+                hint = f"in {spelling.file}: {spelling.setting('networks', value, name)}"
                 yield _explanation(job, name, summary, hint)
 
 

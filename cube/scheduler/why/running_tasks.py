@@ -15,6 +15,7 @@ from cube.model.lifecycle import Health, TaskState
 from cube.model.listening import awaited_ports
 from cube.model.phrases import MOVE_VOLUME
 from cube.model.reasons import StopReason, TaskReason, task_reason_of
+from cube.model.spelling import Spelling
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
 from cube.model.volume_claims import records_named
@@ -53,7 +54,11 @@ def not_serving(view: GroupView) -> Iterator[Explanation]:
                 if task.message
             ]
         )
-        hints = advice(reasons[0] if reasons else None, view.name, tasks[0].name) if failed else ()
+        hints = (
+            advice(reasons[0] if reasons else None, view.name, tasks[0].name, view.job.spelling)
+            if failed
+            else ()
+        )
         yield view.make(
             slots,
             kind,
@@ -137,7 +142,9 @@ def flapping(view: GroupView) -> Iterator[Explanation]:
                 ExplanationKind.FLAPPING,
                 f"1 task {description}{last}",
                 reasons=reasons,
-                hints=advice(reasons[0] if reasons else None, view.name, task.name),
+                hints=advice(
+                    reasons[0] if reasons else None, view.name, task.name, view.job.spelling
+                ),
                 since_ms=task.started_at_ms,
             )
 
@@ -269,7 +276,7 @@ def short_of_memory(state: ClusterState, job: Job) -> Iterator[Explanation]:
             ExplanationKind.MEMORY,
             describe_oom_kills(sum(task.oom_kills for task in tasks), limit_bytes),
             reasons=_by_task(state, tasks),
-            suggestions=_hints(name, job.spec.groups.get(name), limit_bytes),
+            suggestions=_hints(name, job.spec.groups.get(name), limit_bytes, job.spelling),
         )
 
 
@@ -284,22 +291,24 @@ def _by_task(state: ClusterState, tasks: list[Task]) -> tuple[Reason, ...]:
     )
 
 
-def _hints(name: str, group: GroupSpec | None, limit_bytes: int) -> tuple[str, ...]:
+def _hints(
+    name: str, group: GroupSpec | None, limit_bytes: int, spelling: Spelling
+) -> tuple[str, ...]:
     """Suggest which memory setting to change.
 
     Doubling the limit is only a guess, because a killed program does not report how much it needs.
     """
     if group is None:  # the newest version has removed the group
         return ()
-    path = f"groups.{name}.resources"
     if not limit_bytes:
+        path = spelling.group(name, "resources.memory")
         reserved = exact_size(group.resources.expected.memory_bytes)
         return (
-            f'in the job file, set {path}.memory to what it needs (now "{reserved}"), '
+            f'in {spelling.file}, set {path} to what it needs (now "{reserved}"), '
             "so that it is placed on a node with enough memory",
         )
     # a newer version with a different limit is being rolled out
     if group.memory_max_bytes != limit_bytes:
         return ()
-    wanted, now = exact_size(2 * limit_bytes), exact_size(limit_bytes)
-    return (f'in the job file, set {path}.memory_max = "{wanted}" (now "{now}")',)
+    doubled = spelling.setting("resources.memory_max", f'"{exact_size(2 * limit_bytes)}"', name)
+    return (f'in {spelling.file}, set {doubled} (now "{exact_size(limit_bytes)}")',)

@@ -19,7 +19,6 @@ from cube.model.job import Constraint, GroupSpec, JobType, Operator
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
-from cube.model.phrases import A_FREE_PORT
 from cube.model.resources import DISK_FACT, DISK_SHORT, Resources
 from cube.model.security.privileges import ALLOW, AS_USER, allow_setting
 from cube.model.task import Task
@@ -107,7 +106,7 @@ class _Search:
         self.job: Job = request.job
         self.group: GroupSpec = request.spec
         self.seen = node_obstacles
-        self.path = f"groups.{request.group}"
+        self.spelling = request.job.spelling
 
     def kinds(self) -> Iterator[Callable[[], Iterator[Remedy]]]:
         yield from (self.uncordon, self.smaller, self.constraints, self.labels, self.more_per_node)
@@ -181,7 +180,11 @@ class _Search:
             parse_tree(render(spec))
         except BadConfig:
             return
-        yield Remedy(c.SubmitJob(spec, self.job.id), f"in the job file: {description}", (JOB, size))
+        body = c.SubmitJob(spec, self.job.id, format=self.spelling.format)
+        yield Remedy(body, f"in {self.spelling.file}: {description}", (JOB, size))
+
+    def _setting(self, key: str, value: object, now: object) -> str:
+        return f"{self.spelling.setting(key, value, self.request.group)} (now {now})"
 
     def smaller(self) -> Iterator[Remedy]:
         """Yield remedies that reduce the group's resource reservation until its tasks fit.
@@ -220,7 +223,7 @@ class _Search:
             values[_FIELD[kind]] = value
             written = f"{value / 1000:g}" if kind == "cpu" else f'"{exact_size(value)}"'
             now = f"{need.cpu_milli / 1000:g}" if kind == "cpu" else exact_size(_amount(need, kind))
-            description.append(f"{self.path}.resources.{kind} = {written} (now {now})")
+            description.append(self._setting(f"resources.{kind}", written, now))
             size = max(size, 1000 - value * 1000 // _amount(need, kind))
         if values:
             resources = msgspec.structs.replace(need, **values)
@@ -258,6 +261,7 @@ class _Search:
     def constraints(self) -> Iterator[Remedy]:
         """Yield remedies that remove one constraint or allow one more value in a constraint."""
         placement, homes = self.group.placement, self._current_nodes()
+        path = self.spelling.group(self.request.group, "placement.constraints")
         for number, constraint in enumerate(placement.constraints):
             rest = placement.constraints[:number] + placement.constraints[number + 1 :]
             without = self._with_placement(constraints=rest)
@@ -278,14 +282,9 @@ class _Search:
                 )
                 wider = Constraint(constraint.attribute, Operator.IN, (*known, have))
                 written = (*rest[:number], wider, *rest[number:])
-                description = (
-                    f"{self.path}.placement.constraints: "
-                    f"{format_condition(constraint)} → {format_condition(wider)}"
-                )
+                description = f"{path}: {format_condition(constraint)} → {format_condition(wider)}"
                 yield from self._change(self._with_placement(constraints=written), description, 100)
-            description = (
-                f"{self.path}.placement.constraints: remove {format_condition(constraint)}"
-            )
+            description = f"{path}: remove {format_condition(constraint)}"
             yield from self._change(without, description, 300)
 
     def _current_nodes(self) -> set[NodeId]:
@@ -334,7 +333,7 @@ class _Search:
         for more in range(limits + 1, limits + len(self.request.slots) + 1):
             fit = sum(min(max(0, more - there), capacity) for there, capacity in capacities)
             if fit >= len(self.request.slots):
-                description = f"{self.path}.placement.max_per_node = {more} (now {limits})"
+                description = self._setting("placement.max_per_node", more, limits)
                 yield from self._change(
                     self._with_placement(max_per_node=more), description, 10 * (more - limits)
                 )
@@ -348,9 +347,12 @@ class _Search:
                     **self.group.ports,
                     name: msgspec.structs.replace(port, host=0, any_host=True),
                 }
-                description = (
-                    f'{self.path}.ports.{name}.host = "any" (now {port.host}): {A_FREE_PORT}'
-                )
+                if self.spelling.is_compose:
+                    path = self.spelling.group(self.request.group, "ports")
+                    description = f"{path}: omit the host port {port.host} to use any free port"
+                else:
+                    setting = self._setting(f"ports.{name}.host", '"any"', port.host)
+                    description = f"{setting}: a free one"
                 changed = msgspec.structs.replace(self.group, ports=given)
                 yield from self._change(changed, description, 50)
         for node in self.only(Obstacle.PORT)[:PER_KIND_MAX]:

@@ -26,6 +26,7 @@ from cube.model.network.ingress import (
 )
 from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
+from cube.model.spelling import Spelling
 from cube.model.units import listed
 from cube.sites.core.certificates import users_secret
 from cube.sites.core.certified_names import reported_groups
@@ -151,13 +152,13 @@ def _outside_network(state: ClusterState) -> str:
     )
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each group whose sites this cluster cannot serve."""
     if not _is_unreachable(state):
         names = sorted(name for name, group in spec.groups.items() if uses_image_port(group))
         why = _outside_network(state) if names else ""
-        return [f"groups.{name}.ingress: {why}" for name in names if why] + [
-            f"groups.{name}.ingress: {problem}"
+        return [f"{spelling.group(name, 'ingress')}: {why}" for name in names if why] + [
+            f"{spelling.group(name, 'ingress')}: {problem}"
             for site, name in sites_of(spec).items()
             if is_wildcard(site.host)
             and state.settings.certificates.acme != OFF
@@ -165,7 +166,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
             and (problem := wildcard_problem(state.settings.ingress.dns, site.host))
         ]
     return [
-        f"groups.{name}.ingress: {_UNREACHABLE}"
+        f"{spelling.group(name, 'ingress')}: {_UNREACHABLE}"
         for name, group in sorted(spec.groups.items())
         if group.ingress
     ]

@@ -11,6 +11,7 @@ from cube.model.entry_nodes import public_addresses
 from cube.model.findings import Finding, FindingCode
 from cube.model.job import JobSpec
 from cube.model.published_records import node_records
+from cube.model.spelling import Spelling
 from cube.model.units import format_duration, listed
 from cube.model.views.dns import DnsNameView, DnsStatus
 from cube.sites.core.certified_names import names_of, reported_groups
@@ -123,11 +124,11 @@ def has_troubled_name(state: ClusterState, job: Job, code: FindingCode) -> bool:
     )
 
 
-def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+def warnings(state: ClusterState, spec: JobSpec, spelling: Spelling) -> list[str]:
     """Return a `path: message` warning for each site that is outside the DNS zone."""
     settings = state.settings.ingress.dns
     return [
-        f"groups.{group}.ingress: {name}: {_outside(settings.zone)}"
+        f"{spelling.group(group, 'ingress')}: {name}: {_outside(settings.zone)}"
         for group in (sorted(spec.groups) if settings.provider else ())
         for name in names_of(spec.groups[group])
         if not settings.covers(name)

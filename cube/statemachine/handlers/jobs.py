@@ -36,11 +36,12 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
     refusal = _version_refusal(body.spec.name, job, body.expected_version)
     if refusal is not None:
         return refusal
+    spelling = body.spec.spelling(body.format)
     refusal = (
         stored.refusal(draft, body.spec)
-        or network.refusal(draft, body.spec)
-        or sites.refusal(draft, body.spec)
-        or standby_options.job_refusal(draft, job, body.spec)
+        or network.refusal(draft, body.spec, spelling)
+        or sites.refusal(draft, body.spec, spelling)
+        or standby_options.job_refusal(draft, job, body.spec, spelling)
     )
     if refusal is not None:
         return refusal
@@ -125,11 +126,12 @@ def _new_version(
     is_rollback: bool = False,
 ) -> Outcome:
     spec, before = wanted.spec, job
+    spelling = spec.spelling(wanted.format)
     refusal = (
         cycles.refusal(draft, spec)
-        or network.refusal(draft, spec)
-        or sites.refusal(draft, spec)
-        or standby_options.job_refusal(draft, job, spec)
+        or network.refusal(draft, spec, spelling)
+        or sites.refusal(draft, spec, spelling)
+        or standby_options.job_refusal(draft, job, spec, spelling)
         or moved_volumes(draft, job, spec, deployments.last_stable(job))
     )
     if refusal is not None:

@@ -18,6 +18,7 @@ from cube.model.network.addressing import (
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.spelling import Spelling
 from cube.model.task import Task
 from cube.model.units import whole_number
 from cube.statemachine.draft import Draft
@@ -77,7 +78,7 @@ def _free_service_number(taken: bytearray, job: str, group: str) -> int:
     return found if found > 0 else max(0, taken.find(0, 1))
 
 
-def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
+def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     """Return a rejection if a fixed host port of the job is unavailable, or None otherwise.
 
     A port is unavailable if another job publishes it. In addition, a job cannot publish an agent's
@@ -88,7 +89,9 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     for key, path, _ in wanted:
         holder = draft.publisher(key)
         if holder is not None and (own_job is None or holder.id != own_job.id):
-            return _port_conflict(key, path, f"is published by job {shown_job(draft, holder.name)}")
+            return _port_conflict(
+                key, path, f"is published by job {shown_job(draft, holder.name)}", spelling
+            )
     already_published = frozenset() if own_job is None else published_keys(own_job)
     new = {
         key: path
@@ -101,19 +104,23 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         # A range has thousands of ports, so look up the agent's few ports in it.
         for key in sorted(port_key(n, kind) for n in _agent_ports(node) for kind in Protocol):
             if key in new:
-                return _port_conflict(key, new[key], f"is used by the agent of node {node.name}")
+                return _port_conflict(
+                    key, new[key], f"is used by the agent of node {node.name}", spelling
+                )
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
             continue
         for key, _, is_published in _fixed_ports(job.spec):
             if key in new and not is_published:
                 return _port_conflict(
-                    key, new[key], f"is a host port of job {shown_job(draft, job.name)}"
+                    key, new[key], f"is a host port of job {shown_job(draft, job.name)}", spelling
                 )
-    return _assigned_port_conflict(draft, spec, new)
+    return _assigned_port_conflict(draft, spec, new, spelling)
 
 
-def _assigned_port_conflict(draft: Draft, spec: JobSpec, new: dict[int, str]) -> Rejected | None:
+def _assigned_port_conflict(
+    draft: Draft, spec: JobSpec, new: dict[int, str], spelling: Spelling
+) -> Rejected | None:
     """Reject a newly published port at which another job's task already has its clients.
 
     One of the two jobs would get the other's clients on that node. Ranges are accepted, because a
@@ -138,7 +145,7 @@ def _assigned_port_conflict(draft: Draft, spec: JobSpec, new: dict[int, str]) ->
                 f"was assigned to a task of job {shown_job(draft, task.job)}; publish another "
                 "port, or replace that task first"
             )
-            return _port_conflict(key, new[key], by)
+            return _port_conflict(key, new[key], by, spelling)
     return None
 
 
@@ -173,6 +180,8 @@ def _agent_ports(node: Node) -> set[int]:
     return {facts.mesh.port, *(whole_number(port, 5) or 0 for port in ports)}
 
 
-def _port_conflict(key: int, path: str, by: str) -> Rejected:
+def _port_conflict(key: int, path: str, by: str, spelling: Spelling) -> Rejected:
     protocol = Protocol.UDP if key % 2 else Protocol.TCP
-    return Rejected(RejectReason.REFUSED, f"{path}: port {key // 2}/{protocol.value} {by}")
+    return Rejected(
+        RejectReason.REFUSED, f"{spelling.path(path)}: port {key // 2}/{protocol.value} {by}"
+    )

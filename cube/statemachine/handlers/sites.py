@@ -9,12 +9,13 @@ from cube.model.network.lookups import LOOKUPS_MAX, RecordLookups
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
+from cube.model.spelling import Spelling
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import is_granted, shown_job
 from cube.statemachine.handlers.deployments import last_stable
 
 
-def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
+def refusal(draft: Draft, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     """Return a rejection if the job adds a site that belongs to another job, even a stopped one."""
     wanted = sites_of(spec)
     own_job = draft.job_named(spec.name)
@@ -23,7 +24,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         return None
     for site in sorted(new):
         if site.host == draft.settings.ingress.dashboard_site:
-            problem = f"groups.{wanted[site]}.ingress: {site.host} is the cluster's dashboard_site"
+            path = spelling.group(wanted[site], "ingress")
+            problem = f"{path}: {site.host} is the cluster's dashboard_site"
             return Rejected(RejectReason.REFUSED, problem)
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
@@ -31,7 +33,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         for site in sorted(new & sites_of(job.spec).keys()):
             return Rejected(
                 RejectReason.REFUSED,
-                f"groups.{wanted[site]}.ingress: {site} is already used by job "
+                f"{spelling.group(wanted[site], 'ingress')}: {site} is already used by job "
                 f"{shown_job(draft, job.name)}",
             )
     if is_operator(draft.trust, draft.actor):
@@ -44,7 +46,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         if owner is not None and owner.name != spec.name:
             return Rejected(
                 RejectReason.REFUSED,
-                f"groups.{wanted[site]}.ingress: {site.host} belongs to job "
+                f"{spelling.group(wanted[site], 'ingress')}: {site.host} belongs to job "
                 f"{shown_job(draft, owner.name)}; only an operator can give {site} to another job",
             )
     return None

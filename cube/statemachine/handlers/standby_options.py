@@ -6,6 +6,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.job import JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.spelling import Spelling
 from cube.model.standby_rules import (
     POSTGRES_NODES_MIN,
     groups_needing_lease,
@@ -21,7 +22,9 @@ from cube.statemachine.draft import Draft
 _ONE_HOST = "needs a second host that runs Docker; add one with `cube cluster join-token`"
 
 
-def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None:
+def job_refusal(
+    draft: Draft, job: Job | None, spec: JobSpec, spelling: Spelling
+) -> Rejected | None:
     """Return why `spec` cannot become the newest version of `job`, or None if it can.
 
     Only a new request for a standby needs a second host, so that the job can still be updated after
@@ -29,18 +32,19 @@ def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None
     """
     for name in sorted(groups_needing_lease(spec)):
         if not spec.groups[name].is_leased:
-            problem = f'groups.{name}.on_partition: must be "stop", because a volume has max_loss'
+            path = spelling.group(name, "on_partition")
+            problem = f'{path}: must be "stop", because a volume has max_loss'
             return Rejected(RejectReason.INVALID, problem)
     if unmet := unmet_max_loss(spec, draft.settings.volumes.standby_ms):
         name, interval_ms = unmet
+        example = spelling.pair("standby", '"10s"')
         problem = (
             f"is below the standby's interval of {exact_duration(interval_ms)}; raise it, or "
             "shorten the standby interval"
             if interval_ms
-            else 'needs a standby; add standby = "10s" to the volume, or set volume_standby for the '
-            "cluster"
+            else f"needs a standby; add {example} to the volume, or set volume_standby for the cluster"
         )
-        return Rejected(RejectReason.REFUSED, f"volumes.{name}.max_loss: {problem}")
+        return Rejected(RejectReason.REFUSED, f"{spelling.volume(name, 'max_loss')}: {problem}")
     databases = _databases(spec) - (set() if job is None else _databases(job.spec))
     nodes = (
         sum(node.status is not NodeStatus.LEFT for node in draft.every_node()) if databases else 0
@@ -48,17 +52,19 @@ def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None
     if databases and nodes < POSTGRES_NODES_MIN:
         return Rejected(
             RejectReason.REFUSED,
-            f"volumes.{min(databases)}.standby: postgres needs {POSTGRES_NODES_MIN} nodes, so that "
-            f"a quorum survives the loss of one, but the cluster has {nodes}; add a host with "
-            "`cube host add`",
+            f"{spelling.volume(min(databases), 'standby')}: postgres needs {POSTGRES_NODES_MIN} "
+            f"nodes, so that a quorum survives the loss of one, but the cluster has {nodes}; "
+            "add a host with `cube host add`",
         )
     added = _requested(spec) - (set() if job is None else _requested(job.spec))
     if added and not has_two_hosts(draft.every_node()):
-        return Rejected(RejectReason.REFUSED, f"volumes.{min(added)}.standby: {_ONE_HOST}")
-    return None if job is None else _upgrade_refusal(draft, job, spec)
+        return Rejected(
+            RejectReason.REFUSED, f"{spelling.volume(min(added), 'standby')}: {_ONE_HOST}"
+        )
+    return None if job is None else _upgrade_refusal(draft, job, spec, spelling)
 
 
-def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec) -> Rejected | None:
+def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec, spelling: Spelling) -> Rejected | None:
     """Reject an image whose tag names another major version than a protected database has.
 
     If a tag names none, the update is rolled back once its server has been checked.
@@ -71,7 +77,7 @@ def _upgrade_refusal(draft: Draft, job: Job, spec: JobSpec) -> Rejected | None:
         if old and new and old != new:
             return Rejected(
                 RejectReason.REFUSED,
-                f"volumes.{name}.standby: the database was created by PostgreSQL {old}, and "
+                f"{spelling.volume(name, 'standby')}: the database was created by PostgreSQL {old}, and "
                 f"version {new} cannot read its files; keep the earlier image, or dump the "
                 "database and restore it into a new volume",
             )

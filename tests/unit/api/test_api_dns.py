@@ -24,6 +24,7 @@ from cube.model.job import SecretRef
 from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole
+from cube.model.spelling import JOB_FILE
 from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.record_status import name_views, record_findings, warnings
 from tests.fakes.dns_cluster import SHOP, ZONE, set_dns, submit_site, with_foreign_record
@@ -52,7 +53,7 @@ async def test_settings_are_checked_with_the_provider_and_name_the_sites_outside
         done = await cube(api, f"{SETTINGS.replace(ZONE, ZONE.upper())}. dns_ttl=30")
         assert api.world.state.settings.ingress.dns == DnsSettings("rfc2136", ZONE, 30)
         assert f"warning: example.org: it is not in the zone {ZONE}" in done.err
-        (warning,) = warnings(api.world.state, api.world.state.job_named("shop").spec)  # type: ignore[union-attr]
+        (warning,) = warnings(api.world.state, api.world.state.job_named("shop").spec, JOB_FILE)  # type: ignore[union-attr]
         assert warning.startswith("groups.web.ingress: example.org: it is not in the zone")
         assert "does not have this zone" in (await cube(api, "cluster settings dns_zone=a.org")).err
 

@@ -25,6 +25,7 @@ from cube.model.job import DriverName, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.resources import Resources
+from cube.model.spelling import JOB_FILE
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.streams import (
     ReleaseCommits,
@@ -180,7 +181,7 @@ def test_plan_names_the_volumes_that_do_not_fail_over_with_the_database() -> Non
         name: group(driver=DriverName.DOCKER, image=name, mounts=volumes(name))
         for name in ("data", "uploads")
     }
-    (line,) = warnings(assigned().state, job("shop", groups, volumes={"data": POSTGRES}))
+    (line,) = warnings(assigned().state, job("shop", groups, volumes={"data": POSTGRES}), JOB_FILE)
     assert "only the database fails over automatically, not uploads;" in line
 
 

@@ -13,6 +13,7 @@ from cube.compose.project import Composed
 from cube.compose.section import NOTES_MAX
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.diagnostics.warnings import warnings
+from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import around, composed
 
 Tree = dict[str, Any]
@@ -204,7 +205,7 @@ def test_notes_of_one_kind_share_a_line(keys: Tree, words: str) -> None:
 
 def test_equal_warnings_about_the_converted_job_share_a_line() -> None:
     keys = {"dns": "127.0.0.1"}
-    (line,) = warnings(project(keys, {"db": keys}).spec)
+    (line,) = warnings(project(keys, {"db": keys}).spec, JOB_FILE)
     assert "groups.web.docker.dns" in line
     assert "groups.db.docker.dns" in line
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.diagnostics.warnings import warnings
+from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import around, composed, service
 
 
@@ -80,11 +81,13 @@ def test_alias_on_only_some_networks_is_limited_to_them() -> None:
 
 def test_loopback_name_servers_get_warnings() -> None:
     tree = {"image": "i", "dns": ["127.0.0.1", "127.0.53.1", "192.0.2.1"]}
-    own, node = warnings(composed({"services": {"web": tree}}).spec)
+    own, node = warnings(composed({"services": {"web": tree}}).spec, JOB_FILE)
     assert "127.0.0.1 is ignored" in own
     assert "127.0.53.1 refers to the node" in node
 
 
 def test_project_whose_service_names_hide_public_names_gets_a_warning() -> None:
-    [warning] = warnings(composed({"name": "com", "services": {"api": {"image": "i"}}}).spec)
+    [warning] = warnings(
+        composed({"name": "com", "services": {"api": {"image": "i"}}}).spec, JOB_FILE
+    )
     assert "api.com resolves to this job, not to the internet" in warning

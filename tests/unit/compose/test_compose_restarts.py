@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cube.model.diagnostics.warnings import warnings
+from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import composed, service, service_errors
 
 
@@ -45,4 +46,6 @@ def test_replicas_that_share_a_volume_get_a_warning(replicas: int, count: int) -
     mounts = {"image": "x", "volumes": ["media:/media"]}
     services = {"web": {**mounts, "deploy": {"replicas": replicas}}, "nginx": mounts}
     spec = composed({"services": services, "volumes": {"media": None}}).spec
-    assert sum("tasks run on the node that has" in text for text in warnings(spec)) == count
+    assert (
+        sum("tasks run on the node that has" in text for text in warnings(spec, JOB_FILE)) == count
+    )

@@ -7,68 +7,41 @@ from typing import Any
 import pytest
 
 from cube.compose.keys import SECTIONS, Support
-from cube.compose.terms import to_compose_terms, translator
 from cube.jobfile import keys
+from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
 from tests.unit.compose.composing import service_errors
 
-ADVICE = translator("my-shop", {"my-db": ["my_db"]})
+SPELLING = Spelling(COMPOSE, "my-shop", {"my-db": ["my_db"]})
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
+    ("path", "expected"),
     [
-        (
-            'in the job file: groups.vote.ports.80.host = "any" (now 8080): a free one',
-            "in the compose file: services.vote.ports: omit the host port 8080 to use any free port",
-        ),
-        (
-            'in the job file: groups.web.networks = ["blog", "shop"]',
-            "in the compose file: services.web.networks: add shop, an external network",
-        ),
-        (
-            'groups.a-b.resources.memory = "4GiB" (now 9GiB)',
-            'services.a-b.deploy.resources.reservations.memory: "4GiB" (now 9GiB)',
-        ),
-        ("groups.vote.ports.80.publish: is taken", "services.vote.ports: is taken"),
-        ("groups.web.mounts[0]: belongs to root", "services.web.volumes: belongs to root"),
+        ("groups.a-b.resources.memory", "services.a-b.deploy.resources.reservations.memory"),
+        ("groups.vote.ports.80.publish", "services.vote.ports"),
+        ("groups.web.mounts[0]", "services.web.volumes"),
         ("groups.my-db", "services.my_db"),
         ("groups.groups.count", "services.groups.deploy.replicas"),
         ("groups.web.env.A", "services.web.environment.A"),
         ("groups.web.ulimits.nofile", "services.web.ulimits.nofile"),
         ("groups.web.docker", "services.web"),
         ("groups.web.docker.init", "services.web.init"),
-        ("groups.web.docker.metadata = true", "services.web.x-cube.docker.metadata: true"),
+        ("groups.web.docker.metadata", "services.web.x-cube.docker.metadata"),
         ("groups.web.update.order", "services.web.deploy.update_config.order"),
         ("groups.web.update.deadline", "services.web.x-cube.update.deadline"),
         ("groups.web.restart.delay", "services.web.deploy.restart_policy.delay"),
-        ("groups.web.on_partition: x", "services.web.x-cube.on_partition: x"),
-        ("less than update.min_healthy", "less than deploy.update_config.monitor"),
-        ("volumes.my-shop_data.max_loss: x", "volumes.data.x-cube.max_loss: x"),
+        ("groups.web.on_partition", "services.web.x-cube.on_partition"),
+        ("volumes.my-shop_data.max_loss", "volumes.data.x-cube.max_loss"),
         ("volumes.my_shop_data.external", "volumes.data.external"),
         ('volumes."a.b".standby', "volumes.a.b.x-cube.standby"),
-        ('add standby = "10s" to the volume', 'add standby: "10s" to the volume'),
+        ("volumes.a.b.keep.daily", "volumes.a.b.x-cube.keep.daily"),
+        ("secrets.password", "secrets.password"),
         ("cron.schedule", "x-cube.cron.schedule"),
     ],
 )
-def test_advice_is_translated_once(text: str, expected: str) -> None:
-    assert ADVICE(text) == expected
-    assert ADVICE(expected) == expected
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "2 groups. web",
-        "https://groups.example.com",
-        "groups.example.com is taken",
-        "docker.io/nginx",
-        "/run/docker.pid",
-        "docs/reference/volumes.md#large-volumes",
-        '[drivers.docker] allow = ["bind"]',
-    ],
-)
-def test_text_that_only_resembles_a_key_is_unchanged(text: str) -> None:
-    assert ADVICE(text) == text
+def test_path_is_spelled_for_the_format_of_the_file(path: str, expected: str) -> None:
+    assert SPELLING.path(path) == expected
+    assert JOB_FILE.path(path) == path
 
 
 def group_keys() -> list[str]:
@@ -81,7 +54,7 @@ def group_keys() -> list[str]:
 
 @pytest.mark.parametrize("key", group_keys())
 def test_every_key_of_a_group_becomes_a_key_that_the_compose_reader_honours(key: str) -> None:
-    path = to_compose_terms(f"groups.web.{key}").removeprefix("services.web.")
+    path = SPELLING.key(key)
     if path != f"x-cube.{key}":
         section, _, last = path.rpartition(".")
         assert SECTIONS[section or "service"][last].support is Support.HONOURED

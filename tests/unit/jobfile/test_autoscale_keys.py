@@ -14,6 +14,7 @@ from cube.model.autoscaling import Autoscale
 from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec
+from cube.model.spelling import JOB_FILE
 from tests.unit.compose.composing import service, service_errors
 
 POLICY = {"min": 2, "max": 10, "cpu": 0.7}
@@ -64,10 +65,10 @@ def test_bad_policy_or_unsuitable_group_is_an_error(keys: dict[str, Any], messag
 
 
 def test_default_reservation_and_unreachable_target_cause_warnings() -> None:
-    assert "the target is 0.07 cores" in warnings(parsed())[0]
-    assert warnings(parsed(resources={"cpu": 0.5})) == []
+    assert "the target is 0.07 cores" in warnings(parsed(), JOB_FILE)[0]
+    assert warnings(parsed(resources={"cpu": 0.5}), JOB_FILE) == []
     limited = parsed(resources={"cpu": 0.5, "cpu_max": 0.5}, autoscale=POLICY | {"cpu": 1})
-    assert "can never scale up" in warnings(limited)[0]
+    assert "can never scale up" in warnings(limited, JOB_FILE)[0]
 
 
 def test_x_cube_autoscale_wins_over_replicas() -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from cube.jobfile.read import parse_toml
 from cube.model.diagnostics.warnings import warnings
+from cube.model.spelling import JOB_FILE
 
 EXAMPLES = importlib.resources.files("cube") / "examples"
 GROUP = 'name = "j"\ntype = "service"\n[groups.g]\nimage = "i"\ncount = 1\n'
@@ -15,7 +16,7 @@ TWO = GROUP + VOLUME + '[groups.h]\nimage = "i"\n' + VOLUME
 
 @pytest.mark.parametrize("name", ["hello", "batch", "everywhere"])
 def test_default_job_settings_produce_no_warnings(name: str) -> None:
-    assert warnings(parse_toml((EXAMPLES / f"{name}.toml").read_bytes())) == []
+    assert warnings(parse_toml((EXAMPLES / f"{name}.toml").read_bytes()), JOB_FILE) == []
     written_out = (
         "priority = 50\n" + GROUP + 'at_most_one = false\nupdate = { order = "stop-first", '
         'min_healthy = "10s", deadline = "5m", canaries = 0, on_failure = "rollback" }\n'
@@ -24,7 +25,7 @@ def test_default_job_settings_produce_no_warnings(name: str) -> None:
     with pytest.raises(Exception, match="registry_secret"):  # an empty secret name is invalid
         parse_toml(written_out.encode())
     spec = parse_toml(written_out.replace(', registry_secret = ""', "").encode())
-    assert warnings(spec) == []
+    assert warnings(spec, JOB_FILE) == []
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,7 @@ def test_default_job_settings_produce_no_warnings(name: str) -> None:
 def test_each_job_setting_that_will_not_work_as_written_produces_a_warning(
     text: str, paths: list[str]
 ) -> None:
-    found = warnings(parse_toml(text.encode()))
+    found = warnings(parse_toml(text.encode()), JOB_FILE)
     assert [warning.partition(": ")[0] for warning in found] == paths
     assert all(warning.partition(": ")[2] for warning in found)
     if "a-b" in text:

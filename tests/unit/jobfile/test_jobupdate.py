@@ -10,6 +10,7 @@ from cube.jobfile.diff import spec_changes
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.update import EDITS_MAX, GroupUpdate, edits_of, reverted_edits, updated
+from cube.model.spelling import JOB_FILE
 
 SHOP = parse_toml(b"""
 name = "shop"
@@ -69,15 +70,15 @@ def test_job_file_that_would_undo_edits_made_with_the_update_command_produces_wa
     )
     current = parse_tree(updated(render(SHOP), "web", update))
     edits = edits_of((), SHOP, current)
-    assert reverted_edits(edits, current, current) == []
-    assert reverted_edits(edits, current, SHOP) == [
+    assert reverted_edits(edits, current, current, JOB_FILE) == []
+    assert reverted_edits(edits, current, SHOP, JOB_FILE) == [
         "groups.web.env.DB.service: was removed by cube update; this version restores it",
         "groups.web.env.LOG: was changed by cube update; this version sets a different value",
         "groups.web.env.NEW: was set by cube update; this version removes it",
         "groups.web.image: was set to nginx:1.28 by cube update; this version sets it to nginx:1.27",
         "groups.web.resources.memory: was set by cube update; this version removes it",
     ]
-    assert reverted_edits((), current, SHOP) == []
+    assert reverted_edits((), current, SHOP, JOB_FILE) == []
 
 
 def test_number_of_recorded_job_edits_is_capped() -> None:

@@ -14,6 +14,7 @@ from cube.jobfile.volumes import BACKUP_MS_MIN, PAUSE_MS_MAX
 from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig
 from cube.model.job import JobSpec, VolumeOptions
+from cube.model.spelling import JOB_FILE
 
 
 def parsed(options: str, name: str = "data", type_: str = "service") -> JobSpec:
@@ -97,5 +98,5 @@ def test_changed_option_is_the_only_difference() -> None:
 
 def test_options_of_a_system_jobs_volume_cause_a_warning() -> None:
     options = '[volumes.data]\nbackup = "1h"'
-    assert warnings(parsed(options)) == []
-    assert "neither backed up nor moved" in warnings(parsed(options, type_="system"))[0]
+    assert warnings(parsed(options), JOB_FILE) == []
+    assert "neither backed up nor moved" in warnings(parsed(options, type_="system"), JOB_FILE)[0]

@@ -13,6 +13,7 @@ from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import Unavailable
 from cube.model.job import Protocol
 from cube.model.network.addressing import Mesh, MeshKind
+from cube.model.spelling import JOB_FILE
 from cube.network.adapters.linux import network, tools
 from cube.network.adapters.linux.host import accept_position
 from cube.worker.adapters.held_ports import HeldPorts
@@ -27,7 +28,7 @@ OTHER = "-A FORWARD -j DOCKER-FORWARD"
 
 
 def test_job_named_like_a_top_level_domain_gets_a_warning() -> None:
-    [warning] = warnings(job("com", {"github": container()}))
+    [warning] = warnings(job("com", {"github": container()}), JOB_FILE)
     assert "github.com resolves to this job" in warning
 
 

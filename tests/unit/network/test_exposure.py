@@ -16,6 +16,7 @@ from cube.model.exposure import notices
 from cube.model.ids import NodeId
 from cube.model.job import DockerOptions, GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.network.addressing import Mesh
+from cube.model.spelling import JOB_FILE
 from cube.scheduler.ports import warnings
 from cube.scheduler.restart import up_to_date
 from cube.sites.core.proxy_config import SitePlanner
@@ -134,8 +135,8 @@ def test_site_on_a_node_without_the_task_network_warns_of_its_host_port(
     port: PortSpec, count: int
 ) -> None:
     spec = shop(web(port, ingress=("a.org",)))
-    assert len(warnings(MeshCluster(mesh_facts("n1", mesh=Mesh())).state, spec)) == count
-    assert warnings(MeshCluster("n1").state, spec) == []
+    assert len(warnings(MeshCluster(mesh_facts("n1", mesh=Mesh())).state, spec, JOB_FILE)) == count
+    assert warnings(MeshCluster("n1").state, spec, JOB_FILE) == []
 
 
 @pytest.mark.parametrize("sites", [((), ("a.org",)), (("a.org",), ())])
@@ -152,7 +153,7 @@ def test_site_change_replaces_only_the_tasks_outside_the_task_network(
 def test_file_without_any_closes_its_assigned_port_and_says_so() -> None:
     cluster = running(shop(web(ANY)))
     [stored] = cluster.state.jobs.values()
-    [notice] = notices(stored.spec, shop(web(BARE)))
+    [notice] = notices(stored.spec, shop(web(BARE)), JOB_FILE)
     assert notice.startswith("groups.web.ports.http: port 80 is no longer public")
     cluster.submit(shop(web(BARE)))
     assert public_targets(cluster) == []
@@ -192,12 +193,12 @@ def test_any_is_the_only_word_that_host_accepts_and_survives_rendering() -> None
 def test_notice_names_what_a_new_version_makes_public(
     old: GroupSpec, new: GroupSpec, expected: str
 ) -> None:
-    found = [notice.partition(": ")[2] for notice in notices(shop(old), shop(new))]
+    found = [notice.partition(": ")[2] for notice in notices(shop(old), shop(new), JOB_FILE)]
     if expected.startswith("port"):
         expected = f"makes {expected}"
     assert found == ([expected] if expected else [])
 
 
 def test_notice_of_a_site_names_no_key_because_it_may_come_from_labels() -> None:
-    [notice] = notices(shop(web(BARE)), shop(web(BARE, ingress=("a.org",))))
+    [notice] = notices(shop(web(BARE)), shop(web(BARE, ingress=("a.org",))), JOB_FILE)
     assert notice == "groups.web: makes port 80 public at https://a.org"

@@ -13,6 +13,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.job import DriverName, GroupSpec, PortSpec
 from cube.model.network.addressing import RANGES, Mesh, MeshKind, NetworkSettings, service_address
 from cube.model.network.service_names import NoAddress
+from cube.model.spelling import JOB_FILE
 from cube.network.core.service_address import address_of, client_of, variables, warnings
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 from tests.support.builders import Machine, group, job
@@ -126,9 +127,9 @@ def test_process_task_gets_service_environment_variables_for_every_group_of_its_
 def test_job_submission_warns_when_no_node_can_provide_a_service_address() -> None:
     client_group = msgspec.structs.replace(group(), env_services={"DB": "db.sql"})
     spec = job("shop", shop(web=client_group))
-    [warning] = warnings(cluster_without_mesh("10.0.0.1").state, spec)
+    [warning] = warnings(cluster_without_mesh("10.0.0.1").state, spec, JOB_FILE)
     assert warning.startswith(
         "groups.web.env.DB: db.sql has no stable address: n0 is not in the network"
     )
-    assert warnings(MeshCluster("a").state, spec) == []
+    assert warnings(MeshCluster("a").state, spec, JOB_FILE) == []
     assert client_group.driver is not DriverName.DOCKER

@@ -19,6 +19,7 @@ from cube.model.job import (
     ReschedulePolicy,
 )
 from cube.model.outcome import PlanApplied
+from cube.model.spelling import JOB_FILE
 from cube.scheduler import dependencies
 from cube.scheduler.why.explain import explain
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
@@ -151,7 +152,7 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     cluster.submit(job("seed", {"load": group()}))
     names = ("nightly/g", "seed/laod", "seed/load", "later/x", "web/other")
     spec = job("web", {"g": group(depends_on=names), "other": group()})
-    assert dependencies.warnings(cluster.state, spec) == [
+    assert dependencies.warnings(cluster.state, spec, JOB_FILE) == [
         "groups.g.depends_on: job nightly is a cron job and is never healthy, "
         "so this group will never start",
         "groups.g.depends_on: job seed has no group laod (did you mean `seed/load`?); "
@@ -159,7 +160,7 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
         "groups.g.depends_on: there is no job later yet; the group waits for it to be created",
     ]
     cluster.do(c.StopJob("seed"))
-    assert "job seed is stopped" in dependencies.warnings(cluster.state, spec)[2]
+    assert "job seed is stopped" in dependencies.warnings(cluster.state, spec, JOB_FILE)[2]
 
 
 def test_singleton_cron_run_waits_for_the_previous_runs_task_on_an_unreachable_node() -> None:

@@ -11,6 +11,7 @@ from cube.model.dns import DNS_SECRET, DnsError, DnsFailure, DnsSettings, Record
 from cube.model.network.certificates import OFF, CertificateSettings, CertificateStage
 from cube.model.network.ingress import IngressSettings
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.spelling import JOB_FILE
 from cube.model.storage.stored_values import StoredKind
 from cube.sites import certificate_loop
 from cube.sites.certificate_loop import CertificateOrderer
@@ -164,12 +165,12 @@ async def test_wildcard_without_a_provider_says_so_and_is_ordered_once_there_is_
     leader, spec = cluster.leader(), job("shop", {"web": group(ingress=(ALL,))})
     await cluster.settle(leader)
     assert "dns_provider" in cluster.status(ALL)
-    assert "dns_provider" in warnings(cluster.state, spec)[0]
+    assert "dns_provider" in warnings(cluster.state, spec, JOB_FILE)[0]
     assert not cluster.authority.orders
     cluster.do(PROVIDER)
     await leader.step()
     assert cluster.status(ALL).startswith("valid")
-    assert not warnings(cluster.state, spec)
+    assert not warnings(cluster.state, spec, JOB_FILE)
 
 
 @pytest.mark.parametrize(

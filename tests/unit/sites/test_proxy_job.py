@@ -13,6 +13,7 @@ from cube.model.job import CheckSpec, CheckType, PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
+from cube.model.spelling import JOB_FILE
 from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 from tests.support.builders import job
@@ -151,8 +152,8 @@ def test_why_command_reports_proxies_that_are_not_running_and_hosts_where_the_po
 def test_user_is_warned_that_sites_are_not_served_by_loopback_nodes_without_a_mesh() -> None:
     spec = job("shop", {"web": SITE})
     loopback_node = mesh_facts("a", mesh=Mesh(MeshKind.ENGINE), advertise="127.0.0.1")
-    assert warnings(MeshCluster("a").state, spec) == []
-    [warning] = warnings(MeshCluster(loopback_node).state, spec)
+    assert warnings(MeshCluster("a").state, spec, JOB_FILE) == []
+    [warning] = warnings(MeshCluster(loopback_node).state, spec, JOB_FILE)
     assert warning.startswith("groups.web.ingress: not served: the nodes have loopback addresses")
     cluster = ProxyManagingCluster(loopback_node)
     cluster.submit(spec)

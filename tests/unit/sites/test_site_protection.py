@@ -20,6 +20,7 @@ from cube.model.middlewares import login_secrets
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.protection import stale_proxies
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.spelling import JOB_FILE
 from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_config import SitePlanner
 from tests.fakes.mesh_cluster import MeshCluster, address
@@ -261,7 +262,7 @@ BOTH = ["a.org", "a.org/admin"]
 def test_notice_names_the_protection_that_a_new_version_drops(
     old: JobSpec, new: JobSpec, expected: list[str]
 ) -> None:
-    assert notices(old, new) == [f"groups.web: {text}" for text in expected]
+    assert notices(old, new, JOB_FILE) == [f"groups.web: {text}" for text in expected]
 
 
 async def test_client_must_ask_before_a_login_is_removed_but_not_before_a_list_grows() -> None:
@@ -287,20 +288,20 @@ async def test_client_must_ask_before_a_login_is_removed_but_not_before_a_list_g
 )
 def test_warning_names_a_port_that_bypasses_the_protection(ports: Tree, is_bypass: bool) -> None:
     ports = {"http": {"target": 80}} | ports
-    assert len(list(bypasses(shop(LOGIN, ports=ports)))) == is_bypass
-    assert not list(bypasses(shop(ports=ports)))
+    assert len(list(bypasses(shop(LOGIN, ports=ports), JOB_FILE))) == is_bypass
+    assert not list(bypasses(shop(ports=ports), JOB_FILE))
 
 
 def test_warning_says_that_a_process_can_be_reached_without_its_site() -> None:
     spec = shop(LOGIN, driver="process", image=None, command=["x"], ports={"http": {}})
-    assert "host's network" in next(bypasses(spec))
+    assert "host's network" in next(bypasses(spec, JOB_FILE))
 
 
 def test_warning_names_the_down_nodes_that_will_miss_a_new_login() -> None:
     cluster = MeshCluster("a", "b")
     cluster.submit(shop())
-    assert not stale_proxies(cluster.state, shop(LOGIN))
+    assert not stale_proxies(cluster.state, shop(LOGIN), JOB_FILE)
     down = replace(cluster.state.nodes[NodeId("id-b")], status=NodeStatus.DOWN)
     state = replace(cluster.state, nodes=cluster.state.nodes.set(down.id, down))
-    assert "still runs on b" in stale_proxies(state, shop(LOGIN))[0]
-    assert not stale_proxies(state, shop(image="two"))
+    assert "still runs on b" in stale_proxies(state, shop(LOGIN), JOB_FILE)[0]
+    assert not stale_proxies(state, shop(image="two"), JOB_FILE)

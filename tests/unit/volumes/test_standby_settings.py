@@ -13,6 +13,7 @@ from cube.model.job import VolumeOptions as Options
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Outcome, Rejected
 from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.spelling import Spelling
 from cube.model.storage.operations import VolumeSettings
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import sets_on
@@ -83,9 +84,9 @@ def test_automatic_failover_needs_every_job_and_the_plan_says_so(
 ) -> None:
     cluster = Cluster("a", "b")
     assert combined(cluster, database(), named("dump", other))[1] == max_loss_ms
-    assert ("job dump has no max_loss" in str(warnings(cluster.state, database()))) != bool(
-        max_loss_ms
-    )
+    assert (
+        "job dump has no max_loss" in str(warnings(cluster.state, database(), Spelling()))
+    ) != bool(max_loss_ms)
 
 
 def test_cluster_setting_skips_a_set_with_a_host_directory() -> None:
@@ -105,7 +106,9 @@ def test_application_cannot_start_a_standby_of_a_volume_that_is_only_granted_to_
     )
     guest = replace(named("guest", AUTOMATIC, "data", "own"), volumes={"own": AUTOMATIC})
     assert combined(cluster, database(options=Options()), guest)[:2] == (0, 0)
-    assert "volume data belongs to another application" in str(warnings(cluster.state, guest))
+    assert "volume data belongs to another application" in str(
+        warnings(cluster.state, guest, Spelling())
+    )
 
 
 def test_max_loss_without_a_lease_is_rejected() -> None:
@@ -144,10 +147,10 @@ def test_accepted_job_can_be_updated_without_its_second_host() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetNodeStatus(cluster.term, cluster.node("b"), NodeStatus.DOWN))
     assert refusal(cluster.submit(database())) == ""
-    assert "no second host" not in str(warnings(cluster.state, database()))
+    assert "no second host" not in str(warnings(cluster.state, database(), Spelling()))
     assert refusal(cluster.do(c.RemoveNode(cluster.node("b")))) == ""
     assert refusal(cluster.submit(database(image="newer"))) == ""
-    assert "no second host" in str(warnings(cluster.state, database()))
+    assert "no second host" in str(warnings(cluster.state, database(), Spelling()))
 
 
 def test_constraints_that_leave_one_host_cause_a_warning() -> None:
@@ -155,7 +158,7 @@ def test_constraints_that_leave_one_host_cause_a_warning() -> None:
         database().groups["g"].placement, constraints=(Constraint("node.name", value="a"),)
     )
     spec = database(options=MANUAL, placement=placement)
-    assert warnings(Cluster("a", "b").state, spec) == [
+    assert warnings(Cluster("a", "b").state, spec, Spelling()) == [
         "volumes.data.standby: no second host can run g, so there is no standby yet"
     ]
 

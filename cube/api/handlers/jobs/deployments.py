@@ -157,7 +157,7 @@ def _reopened(state: ClusterState, job: Job, failed: Deployment) -> list[str]:
     if not any(other.rolls_back == failed.version for other in job.deployments):
         return []
     old, new = job.spec_of(failed.version), job.spec_of(failed.from_version)
-    found = exposure.notices(old, new) if old and new else []
+    found = exposure.notices(old, new, job.spelling) if old and new else []
     return [f"the rollback changes {notice}" for notice in found]
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
@@ -21,7 +20,7 @@ from cube.api.bodies import (
     within,
 )
 from cube.api.call import JSON, Call, Reply
-from cube.api.errors import Problem
+from cube.api.errors import Problem, job_problem
 from cube.api.explanations import with_hidden_obstacles, without_promises
 from cube.api.handlers import images
 from cube.api.handlers.jobs import logins, platforms, tags
@@ -31,7 +30,6 @@ from cube.api.lookup import find_job, shown
 from cube.api.refusals import refusals, refusals_here
 from cube.api.security.viewer_scope import has_masks
 from cube.api.slots import JobStatus, JobSummary
-from cube.compose.terms import Advice, advice_for
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
@@ -40,6 +38,7 @@ from cube.model.checkouts import CHECKOUT_KEY, Checkout, within_limit
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
+from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
 from cube.model.levels import CHECKOUT_LEVEL
@@ -48,6 +47,7 @@ from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import JSON_BYTES_MAX, TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import App, NameKind, owner_of
+from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
 from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
@@ -65,7 +65,6 @@ if TYPE_CHECKING:
 # number of tasks to process before yielding to the event loop (takes a few milliseconds)
 TASKS_PER_YIELD = 10_000
 TOML = "application/toml"
-COMPOSE = "compose"
 PROJECT = "application/vnd.cube.compose+json"
 _YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml", PROJECT)
 NAMED_MAX = 10  # maximum number of variables named in a message
@@ -143,7 +142,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     """
     expected = call.expected_version()
     format_, origin = _format(call), origin_of(call)
-    spec, data, notes, edited, project, unset, advice, checkout = await read_job(call)
+    spec, data, notes, edited, project, unset, spelling, checkout = await read_job(call)
     if unset and not query.flag(call.query, "accept_defaults"):
         raise Problem(
             "refused",
@@ -167,9 +166,9 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         expected = newest.version if expected is None else expected
     await call.find(images.check_bundles, spec)
     resolved, offered = await asyncio.gather(
-        tags.ask(call, spec, same), platforms.look_up(call, spec)
+        tags.ask(call, spec, spelling, same), platforms.look_up(call, spec)
     )
-    notes = (*notes, *map(advice, platforms.warnings(call.state, spec, offered)))
+    notes = (*notes, *platforms.warnings(call.state, spec, offered, spelling))
     body = commands.SubmitJob(
         spec=spec,
         new_id=JobId(call.api.new_id()),
@@ -184,21 +183,10 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         platforms=offered,
         checkout=checkout if call.state.level >= CHECKOUT_LEVEL else None,
     )
-    with advising(advice):
-        logins.check_job(call, spec)
-        taken = await take_over(call, await find_compose_data(call, spec, project), body)
-        proposed = await call.propose(body, data)
-    return _changed(call, spec.name, proposed, (*notes, *map(advice, resolved.notes), *taken))
-
-
-@contextlib.contextmanager
-def advising(advice: Advice) -> Iterator[None]:
-    """Apply `advice` to the message of any Problem that is raised."""
-    try:
-        yield
-    except Problem as problem:
-        problem.detail = advice(problem.detail)
-        raise
+    logins.check_job(call, spec, spelling)
+    taken = await take_over(call, await find_compose_data(call, spec, project), body)
+    proposed = await call.propose(body, data)
+    return _changed(call, spec.name, proposed, (*notes, *resolved.notes, *taken))
 
 
 def origin_of(call: Call) -> str:
@@ -236,7 +224,7 @@ class _ReadJob(NamedTuple):
     edited: _Edited | None = None
     project: str = ""  # Docker Compose's name for the project, if the job comes from a compose file
     unset: Mapping[str, str] = {}  # see JobPlanView.unset_variables
-    advice: Advice = str  # rewrites advice to use the keys of the job's file format
+    spelling: Spelling = JOB_FILE
     checkout: Checkout | None = None
 
 
@@ -265,20 +253,21 @@ async def read_job(call: Call) -> _ReadJob:
     kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
 
     def read() -> _ReadJob:
-        found = _job_of(call, kind, data, state)
-        spec, known = found.spec, state.job_named(found.spec.name)
-        opened = [] if known is None else exposure.notices(known.spec, spec)
+        submitted = _job_of(call, kind, data, state)
+        spec = submitted.spec
+        spelling = submitted.spelling
+        known = state.job_named(spec.name)
+        notices = [] if known is None else exposure.notices(known.spec, spec, spelling)
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
             named = {group.image for group in newest.spec.groups.values()}
             same = tuple(sorted(named - {"", call.query.get("image", "")}))
-            advice = advice_for(spec, newest.format)
-            notes = tuple(map(advice, (*opened, *found.notes)))
             edited = _Edited(newest, edits, same)
-            return found._replace(notes=notes, edited=edited, project="", advice=advice)
-        lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
-        return found._replace(notes=(*map(found.advice, (*opened, *lost)), *found.notes))
+            return submitted._replace(notes=(*notices, *submitted.notes), edited=edited, project="")
+        if known is not None:
+            notices += reverted_edits(known.versions[-1].edits, known.spec, spec, spelling)
+        return submitted._replace(notes=(*notices, *submitted.notes))
 
     return await call.in_thread(read, len(data))
 
@@ -326,28 +315,47 @@ def _job_of(call: Call, kind: str, data: bytes, state: ClusterState) -> _ReadJob
         spec, notes = composed.spec, (*composed.warnings, *left_out, *composed.remarks)
         project, assumed = composed.project, composed.assumed
         checkout = composed.checkout
+        format_ = COMPOSE
     else:
         tree = tree_of(data, toml_tree if kind == TOML else json_tree)
         checkout = _take_checkout(tree) if kind == JSON else Checkout()
-        spec, notes = parse_tree(tree), ()
+        edited = _edited_job(call, state, tree)
+        spec = _parse(tree, edited.spelling if edited else JOB_FILE)
+        notes = ()
         project = project or (spec.name if _format(call) == COMPOSE else "")
-    advice = advice_for(spec, COMPOSE if project else _format(call))
-    found = (
-        *exposure.bypasses(spec),
-        *protection.stale_proxies(state, spec),
-        *warnings(spec),
-        *dependencies.warnings(state, spec),
-        *ports.warnings(state, spec),
-        *standby_warnings.warnings(state, spec),
-        *proxy_job.warnings(state, spec),
-        *record_status.warnings(state, spec),
-        *service_address.warnings(state, spec),
+        format_ = COMPOSE if project else ""
+        if edited is not None:
+            format_ = edited.versions[-1].format
+    spelling = spec.spelling(format_)
+    notes += (
+        *exposure.bypasses(spec, spelling),
+        *protection.stale_proxies(state, spec, spelling),
+        *warnings(spec, spelling),
+        *dependencies.warnings(state, spec, spelling),
+        *ports.warnings(state, spec, spelling),
+        *standby_warnings.warnings(state, spec, spelling),
+        *proxy_job.warnings(state, spec, spelling),
+        *record_status.warnings(state, spec, spelling),
+        *service_address.warnings(state, spec, spelling),
         *service_address.scaling_warnings(state, spec),
-        *images.warnings(state, spec),
+        *images.warnings(state, spec, spelling),
     )
     unset = {name: f"{name} has no value, so {effect}" for name, effect in assumed.items()}
-    notes = (*notes, *map(advice, found))
-    return _ReadJob(spec, data, notes, None, project, unset, advice, within_limit(checkout))
+    return _ReadJob(spec, data, notes, None, project, unset, spelling, within_limit(checkout))
+
+
+def _edited_job(call: Call, state: ClusterState, tree: object) -> Job | None:
+    """Return the job that the request edits, if any. The tree has not been validated yet."""
+    name = tree.get("name") if isinstance(tree, dict) else None
+    is_edit = query.flag(call.query, "edit")
+    return state.job_named(name) if is_edit and isinstance(name, str) else None
+
+
+def _parse(tree: object, spelling: Spelling) -> JobSpec:
+    try:
+        return parse_tree(tree, spelling)
+    except BadConfig as error:
+        raise job_problem(error, spelling=spelling) from None
 
 
 def _take_checkout(tree: object) -> Checkout:
@@ -392,7 +400,7 @@ async def scale_job(call: Call) -> Reply[JobChanged]:
         raise Problem("not_found", f"job {shown(name)} has no group {shown(body.group)}")
     found = await call.find(lambda state: _check_scale(state, name, body))
     command = commands.ScaleJob(name, {body.group: body.count}, expected)
-    return _changed(call, name, await _propose(call, name, command, data), found)
+    return _changed(call, name, await call.propose(command, data), found)
 
 
 def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, ...]:
@@ -417,13 +425,7 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
         )
     scaled = {body.group: msgspec.structs.replace(groups[body.group], count=body.count)}
     spec = msgspec.structs.replace(job.spec, groups=groups | scaled)
-    return tuple(map(render.advice_of(job), service_address.scaling_warnings(state, spec)))
-
-
-async def _propose(call: Call, name: str, command: commands.Body, data: bytes) -> Proposed:
-    """Propose a change to an existing job, and word a rejection in the keys of the job's file."""
-    with advising(render.advice_of(call.state.job_named(name))):
-        return await call.propose(command, data)
+    return tuple(service_address.scaling_warnings(state, spec))
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:
@@ -432,7 +434,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
     expected = call.expected_version()
     data = await read_empty_body(call)
     command = commands.RestartJob(name, expected, asks_anew=True)
-    return _changed(call, name, await _propose(call, name, command, data))
+    return _changed(call, name, await call.propose(command, data))
 
 
 async def roll_back_job(call: Call) -> Reply[JobChanged]:
@@ -442,7 +444,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
     body, data = await read_json(call, RollBackBody)
     if body.version is not None and body.version < 1:
         raise Problem("invalid", "version: must be 1 or more")
-    proposed = await _propose(call, name, commands.RollBackJob(name, body.version, expected), data)
+    proposed = await call.propose(commands.RollBackJob(name, body.version, expected), data)
     return _changed(call, name, proposed, _newly_public(call.state, name, proposed))
 
 
@@ -452,8 +454,7 @@ def _newly_public(state: ClusterState, name: str, proposed: Proposed) -> tuple[s
     if job is None or not isinstance(outcome, JobAccepted) or not outcome.changed:
         return ()
     old, new = job.spec_of(outcome.version - 1), job.spec_of(outcome.version)
-    notices = exposure.notices(old, new) if old and new else ()
-    return tuple(map(render.advice_of(job), notices))
+    return tuple(exposure.notices(old, new, job.spelling)) if old and new else ()
 
 
 async def stop_job(call: Call) -> Reply[JobChanged]:
@@ -468,7 +469,7 @@ async def start_job(call: Call) -> Reply[JobChanged]:
     """Start a job that was stopped."""
     name = call.path("job")
     data = await read_empty_body(call)
-    proposed = await _propose(call, name, commands.StartJob(name), data)
+    proposed = await call.propose(commands.StartJob(name), data)
     return _done(call, name, find_job_version(call, name), proposed)
 
 
@@ -492,8 +493,7 @@ async def explain_job(call: Call) -> Reply[WhyView]:
     found = [*found, *logins.explain_logins(call, job.spec)]
     if not call.api.cluster.log_status().quorum:
         found = without_promises(found)
-    advice = render.advice_of(job)
-    explanations = tuple(render.explanation_view(explanation, advice) for explanation in found)
+    explanations = tuple(render.explanation_view(explanation) for explanation in found)
     explanations += tuple(await refusals(call, job))
     return call.json(
         WhyView(job.name, status, explanations, call.state.index, render.scaling_views(job))

@@ -11,10 +11,11 @@ from cube.model.errors import BadPacket
 from cube.model.job import JobSpec
 from cube.model.logins import parse_users, users_of
 from cube.model.middlewares import login_secrets
+from cube.model.spelling import Spelling
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
 
-def check_job(call: Call, spec: JobSpec) -> None:
+def check_job(call: Call, spec: JobSpec, spelling: Spelling) -> None:
     """Raise Problem if the secret of a login holds no usable users.
 
     The state machine reports the secrets that are missing, or that the caller may not use.
@@ -28,7 +29,7 @@ def check_job(call: Call, spec: JobSpec) -> None:
                 except BadPacket as error:
                     raise Problem(
                         "refused",
-                        f"groups.{name}: cannot use secret {secret} for a login: {error}",
+                        f"{spelling.group(name)}: cannot use secret {secret} for a login: {error}",
                         hint=f"cube secret set {secret} FILE",
                     ) from None
 

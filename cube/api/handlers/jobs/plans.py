@@ -18,12 +18,11 @@ from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.forecast import risks_of, surroundings
 from cube.api.handlers.jobs import platforms, tags
-from cube.api.handlers.jobs.jobs import COMPOSE, advising, origin_of, read_job, refused_sites
+from cube.api.handlers.jobs.jobs import origin_of, read_job, refused_sites
 from cube.api.handlers.storage import adoption
 from cube.api.handlers.storage.plans import drain_warnings, drained_volumes
 from cube.api.lookup import find_node
 from cube.api.security.viewer_scope import hidden_spec
-from cube.compose.terms import Advice
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.losses import prepare
 from cube.model import commands
@@ -35,6 +34,7 @@ from cube.model.images.references import digest_in, pinned
 from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.security.apps import App, NameKind
+from cube.model.spelling import Spelling
 from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
 from cube.model.units import parse_duration_ms
 from cube.model.views.dry_runs import (
@@ -68,18 +68,18 @@ class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
-    spec, _, notes, edited, project, unset, advice, checkout = await read_job(call)
+    spec, _, notes, edited, project, unset, spelling, checkout = await read_job(call)
     # The job in the state is hidden in the same way, so the plan cannot confirm a guess.
     if call.is_viewer and (hidden := hidden_spec(spec)) != spec:
         spec = hidden
         notes = (*notes, NOT_COMPARED) if call.state.job_named(spec.name) else notes
     same = () if edited is None else edited.same_images
     resolved, offered = await asyncio.gather(
-        tags.ask(call, spec, same), platforms.look_up(call, spec)
+        tags.ask(call, spec, spelling, same), platforms.look_up(call, spec)
     )
-    notes = (*notes, *map(advice, platforms.warnings(call.state, spec, offered)))
+    notes = (*notes, *platforms.warnings(call.state, spec, offered, spelling))
     data = await adoption.find_compose_data(call, spec, project)
-    notes = (*notes, *map(advice, resolved.notes), *data.sentences, *data.warnings)
+    notes = (*notes, *resolved.notes, *data.sentences, *data.warnings)
     notes = (*notes, *data.mistyped.values())
     if (obstacle := data.obstacle()) is not None:
         notes = (*notes, f"the job cannot start yet, because {obstacle.detail}")
@@ -88,7 +88,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         JobId(call.api.new_id()),
         specs_bytes_max=SPECS_BYTES_MAX,
         may_restore_groups=True,
-        format=COMPOSE if project else "",
+        format=spelling.format,
         same_images=same,
         tags=resolved.digests,
         platforms=offered,
@@ -97,18 +97,17 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     if call.identity.app:
         state = _with_new_names(call, state, spec)
     state = adoption.as_if_adopted(state, data)
-    replaced = _replacement(call, spec, advice, checkout) if edited is None else PreparedJob()
+    replaced = _replacement(call, spec, spelling, checkout) if edited is None else PreparedJob()
     lost = (*unset.values(), *replaced.signs_of_other_job, *replaced.losses)
     risks = await risks_of(call, state, spec, command)
 
     def view(found: DryRun) -> JobPlanView:
-        plan = _job_plan(state, spec, notes, lost, found, advice)
+        plan = _job_plan(state, spec, notes, lost, found, spelling)
         return msgspec.structs.replace(
             plan, adopts=data.names, risks=risks, unset_variables=dict(unset)
         )
 
-    with advising(advice):
-        return await _dry_run_reply(call, state, command, view)
+    return await _dry_run_reply(call, state, command, view)
 
 
 async def prepare_job(call: Call) -> Reply[PreparedJob]:
@@ -129,12 +128,12 @@ async def prepare_job(call: Call) -> Reply[PreparedJob]:
     )
     sites = await asyncio.to_thread(refused_sites, call, read.spec)
     spec = hidden_spec(read.spec) if call.is_viewer else read.spec
-    found = _replacement(call, spec, read.advice, read.checkout)
+    found = _replacement(call, spec, read.spelling, read.checkout)
     return call.json(msgspec.structs.replace(found, refused_sites=sites, takeover=takeover))
 
 
 def _replacement(
-    call: Call, spec: JobSpec, advice: Advice, checkout: Checkout | None
+    call: Call, spec: JobSpec, spelling: Spelling, checkout: Checkout | None
 ) -> PreparedJob:
     origin, job = origin_of(call), call.state.job_named(spec.name)
     inputs_changed = query.flag(call.query, "inputs_changed")
@@ -144,12 +143,16 @@ def _replacement(
     records = (one for one in all_volumes(call.state) if one.job == job.name)
     anonymous = [(one.group, one.target, one.name) for one in records if one.target]
     origin = origin if "origin" in call.query else ""
-    found = prepare(view, job.spec, spec, origin, anonymous, inputs_changed=inputs_changed)
-    losses = tuple(map(advice, found.losses))
+    if not spelling.is_compose:  # `cube plan` does not say that it has converted a compose file
+        spelling = job.spelling
+    prepared = prepare(
+        view, job.spec, spec, spelling, origin, anonymous, inputs_changed=inputs_changed
+    )
+    losses = prepared.losses
     # A viewer's specs look alike even if their values differ.
     if checkout and (spec != job.spec or inputs_changed or call.is_viewer):
         losses += tuple(emptied_variables(job.spec, job.versions[-1].checkout, spec, checkout))
-    return msgspec.structs.replace(found, losses=losses)
+    return msgspec.structs.replace(prepared, losses=losses)
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
@@ -199,7 +202,7 @@ def _job_plan(
     notes: tuple[str, ...],
     lost: tuple[str, ...],
     found: DryRun,
-    advice: Advice,
+    spelling: Spelling,
 ) -> JobPlanView:
     assert isinstance(found.outcome, JobAccepted), found.outcome
     assert found.submitted is not None
@@ -215,14 +218,14 @@ def _job_plan(
         name=spec.name,
         version=0 if old is None else old.version,
         changed=found.outcome.changed,
-        changes=tuple(_with_compose_key(change, advice) for change in changes),
+        changes=tuple(_with_compose_key(change, spelling) for change in changes),
         groups=_groups(own, tuple(sorted(spec.groups))),
         placements=tuple(
             PlacementView(move.group, move.slot, move.node) for move in own.moves if move.node
         ),
         moves=_moves(own.moves),
         explanations=tuple(
-            render.explanation_view(explanation, advice) for explanation in own.explanations
+            render.explanation_view(explanation) for explanation in own.explanations
         ),
         others=tuple(_effect(state, effect) for effect in found.jobs if effect is not own),
         warnings=notes,
@@ -234,8 +237,8 @@ def _job_plan(
     )
 
 
-def _with_compose_key(change: ChangeView, advice: Advice) -> ChangeView:
-    key = advice(change.path)
+def _with_compose_key(change: ChangeView, spelling: Spelling) -> ChangeView:
+    key = spelling.path(change.path)
     return change if key == change.path else msgspec.structs.replace(change, compose_key=key)
 
 
@@ -357,13 +360,12 @@ def _moves(moves: tuple[Move, ...]) -> tuple[MoveView, ...]:
 
 
 def _effect(state: ClusterState, effect: JobEffect) -> JobEffectView:
-    advice = render.advice_of(state.job_named(effect.job))
     return JobEffectView(
         job=effect.job,
         groups=_groups(effect),
         moves=_moves(effect.moves),
         explanations=tuple(
-            render.explanation_view(explanation, advice) for explanation in effect.explanations
+            render.explanation_view(explanation) for explanation in effect.explanations
         ),
         displaced=effect.displaced,
         fails=effect.fails,

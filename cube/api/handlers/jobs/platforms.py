@@ -19,6 +19,7 @@ from cube.model.images.platforms import mismatch
 from cube.model.images.repository import pushed_platforms
 from cube.model.job import DriverName, GroupSpec, JobSpec
 from cube.model.levels import NAMES_SHOWN_MAX
+from cube.model.spelling import Spelling
 from cube.model.units import listed
 
 LOOKUP_TIMEOUT_S = 5.0  # for all images together
@@ -62,7 +63,9 @@ def _is_unknown(state: ClusterState, spec: JobSpec, group: GroupSpec) -> bool:
     return image not in job.versions[-1].platforms or image not in job.versions[-1].digests
 
 
-def warnings(state: ClusterState, spec: JobSpec, external: Platforms) -> list[str]:
+def warnings(
+    state: ClusterState, spec: JobSpec, external: Platforms, spelling: Spelling
+) -> list[str]:
     """Return a `path: message` warning for each image that is ruled out by architecture.
 
     That concerns an image that no node can run, and one that is missing from some nodes although it
@@ -84,7 +87,7 @@ def warnings(state: ClusterState, spec: JobSpec, external: Platforms) -> list[st
         if by_reason.pop("", None) and is_intended:
             continue
         messages += [
-            f"groups.{name}.image: {group.image} cannot run on "
+            f"{spelling.group(name, 'image')}: {group.image} cannot run on "
             f"{listed(sorted(names), NAMES_SHOWN_MAX)}: {why}"
             for why, names in sorted(by_reason.items())
         ]

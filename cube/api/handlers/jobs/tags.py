@@ -26,6 +26,7 @@ from cube.model.images.repository import resolve_tag
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NODE_IMAGES, NameKind, owner_of
+from cube.model.spelling import Spelling
 from cube.model.views.images import TagsView
 
 LOOKUP_TIMEOUT_S = 12.0  # total time for looking up all images; a driver's own timeout is 10 s
@@ -44,7 +45,9 @@ async def show_tags(call: Call) -> Reply[TagsView]:
     return call.json(await _resolve_locally(call, find_job(call.state, call.path("job"))))
 
 
-async def ask(call: Call, spec: JobSpec, same: Collection[str] = ()) -> TagAnswers:
+async def ask(
+    call: Call, spec: JobSpec, spelling: Spelling, same: Collection[str] = ()
+) -> TagAnswers:
     """Resolve the image tags of the existing job that `spec` would update.
 
     Images in `same` are skipped. If a registry, engine or node does not respond, the affected
@@ -68,7 +71,7 @@ async def ask(call: Call, spec: JobSpec, same: Collection[str] = ()) -> TagAnswe
     return TagAnswers(
         {image: resolved.digests[image] for image in wanted if image in resolved.digests},
         tuple(
-            f"groups.{name}.image: cannot check {image} for a newer image, so it is unchanged: "
+            f"{spelling.group(name, 'image')}: cannot check {image} for a newer image, so it is unchanged: "
             f"{resolved.failures[image]}"
             for image, name in wanted.items()
             if image in resolved.failures

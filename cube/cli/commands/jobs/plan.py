@@ -7,7 +7,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -19,7 +19,6 @@ from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, NOT_FOUND, OK, UNPLACED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import (
     JobFiles,
     default_compose_command,
@@ -119,10 +118,8 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     job_plan = settings.client.plan_job(
         read.data, read.content_type, plan_to_store(values), project=read.project
     )
-    # `_show` prints these warnings later
-    warnings = [files.advice(warning) for warning in job_plan.warnings]
     for sentence in () if loss is None else loss.sentences:
-        if sentence not in warnings:
+        if sentence not in job_plan.warnings:  # `_show` prints those
             note(clean(f"warning: {sentence}"))
     if read.builds:
         services = ", ".join(name for item in read.builds for name in item.services)
@@ -133,7 +130,7 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     options = "" if loss is None and not job_plan.adopts else "--yes "
     options += "--build " if read.builds else ""
     apply_command = f"cube run {options}--check-version {job_plan.version} {files.words()}"
-    return _show(settings, job_plan, files.advice, apply_command, read.format_, read.spec)
+    return _show(settings, job_plan, apply_command, read.format_, read.spec)
 
 
 def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:
@@ -143,13 +140,12 @@ def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image
     """
     found = settings.client.plan_job(data, JSON, is_update=True, image=image)
     apply_command = f"cube update --check-version {found.version} {words}"
-    return _show(settings, found, advice_translator(job), apply_command, job.format)
+    return _show(settings, found, apply_command, job.format)
 
 
 def _show(
     settings: Settings,
     found: JobPlanView,
-    advice: Callable[[str], str],
     again: str,
     format_: str,
     spec: JobSpec | None = None,
@@ -161,22 +157,22 @@ def _show(
     if settings.output == "json":
         return code
     for warning in found.warnings:
-        note(advice(f"warning: {warning}"))
+        note(f"warning: {warning}")
     style = Style(settings)
     _print_title(found)
     changes: Sequence[ChangeView] = found.changes
     if format_ == "compose":
         from cube.cli.commands.jobs.plan_compose import compose_changes
 
-        changes = compose_changes(changes, advice, spec)
-    _print_changes(style, _public(changes), advice)
+        changes = compose_changes(changes, spec)
+    _print_changes(style, _public(changes))
     if found.cluster_images:
         out(from_cluster(found.cluster_images))
     if any(_has_changes(group) or group.unplaced for group in found.groups.values()):
         out()
         _print_groups(style, found.groups, "SERVICE" if format_ == "compose" else "GROUP")
     _print_moves(style, found.moves, "")
-    _print_explanations_and_cutoff(found.explanations, found.cut, lambda line: out(advice(line)))
+    _print_explanations_and_cutoff(found.explanations, found.cut)
     if found.fails:
         out(f"the rollout would fail: {clean(found.fails)}")
     for line in risk_lines(found.risks) if code != OK else ():
@@ -265,13 +261,9 @@ def _print_title(found: JobPlanView) -> None:
         out(f"job {found.name} v{found.version} → v{found.version + 1}:")
 
 
-def _print_changes(
-    style: Style, changes: Sequence[ChangeView], advice: Callable[[str], str]
-) -> None:
+def _print_changes(style: Style, changes: Sequence[ChangeView]) -> None:
     changes = [part for change in changes for part in _split_by_mount(change)]
-    paths = [
-        one.compose_key if isinstance(one.compose_key, str) else advice(one.path) for one in changes
-    ]
+    paths = [change.compose_key or change.path for change in changes]
     width = max(map(len, paths), default=0)
     for change, label in zip(changes, paths, strict=True):
         path = f"{label:<{width}}"
@@ -369,11 +361,9 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
         out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}; use -o json to see them all")
 
 
-def _print_explanations_and_cutoff(
-    explanations: Sequence[ExplanationView], cut: str, line: Callable[[str], None]
-) -> None:
+def _print_explanations_and_cutoff(explanations: Sequence[ExplanationView], cut: str) -> None:
     if explanations:
         out()
-        print_explanations(explanations, line)
+        print_explanations(explanations, out)
     if cut:
         out(f"note: {cut}")

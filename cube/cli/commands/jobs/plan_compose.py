@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -49,9 +49,7 @@ _PORT_FIELDS = ("address", "count", "host", "protocol", "publish", "target")
 _MAY_HOLD_PASSWORD = re.compile(r"command|entrypoint|checks|docker\.(labels|post_start|pre_stop)")
 
 
-def compose_changes(
-    changes: Sequence[ChangeView], advice: Callable[[str], str], spec: JobSpec | None
-) -> list[ChangeView]:
+def compose_changes(changes: Sequence[ChangeView], spec: JobSpec | None) -> list[ChangeView]:
     """Return the changes in a compose file's notation, without implied values or passwords.
 
     `spec` is the new version of the job, if it is known.
@@ -63,7 +61,7 @@ def compose_changes(
         if _is_implied(change, by_path):
             continue
         group, key = _split(change.path)
-        label = change.compose_key if isinstance(change.compose_key, str) else advice(change.path)
+        label = change.compose_key or change.path
         old, new = (_masked(key, value, passwords[group]) for value in (change.old, change.new))
         row = ChangeView(change.path, old, new, label)
         if key == "checks":

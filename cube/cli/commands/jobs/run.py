@@ -7,7 +7,7 @@ import json
 import shlex
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import click
 
@@ -27,7 +27,6 @@ from cube.cli.commands.jobs.run_submission import (
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import (
     FORMATS,
     JobFiles,
@@ -43,7 +42,6 @@ from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
 from cube.model.phrases import MOVE_VOLUME
 from cube.model.views.jobs import JobChanged, JobView
@@ -99,7 +97,6 @@ def run_command(
     """
     client = settings.client
     directory, prepare = "", None
-    advice: Callable[[str], str] = str
     before, after = files_and_command(words)
     if not before and not filenames:
         _check_no_file(profiles, project, is_built=is_built)
@@ -117,7 +114,7 @@ def run_command(
             has_resources=bool(memory or memory_max or cpu),
         )
         files = resolve_job_files(before, filenames, format_, profiles, "run", project)
-        read, advice = read_job(files, client), files.advice
+        read = read_job(files, client)
         # plain HTTP implies an --insecure agent, which listens only on the loopback interface
         if client.scheme == "http":
             check_local_processes(read)
@@ -127,12 +124,8 @@ def run_command(
         new = submission_of(files, read, is_built=is_built)
         again = f"cube run --yes {'--build ' if is_built else ''}{files.words()}"
         prepare = functools.partial(_prepare, settings, files, read, new, again, yes=yes)
-    try:
-        consent = None if yes else functools.partial(ask, again=again)
-        changed = submit(client, new, check_version, consent, prepare)
-    except ApiProblem as problem:
-        problem.detail = advice(problem.detail)
-        raise
+    consent = None if yes else functools.partial(ask, again=again)
+    changed = submit(client, new, check_version, consent, prepare)
     if directory:
         note(directory)
     if detach:
@@ -290,9 +283,8 @@ def follow(
     """
     settings.report.change(changed)
     view = client.job(changed.name)
-    advice = advice_translator(view)
     for warning in changed.warnings:
-        note(advice(f"warning: {warning}"))
+        note(f"warning: {warning}")
     if not changed.changed:
         note(f"{changed.name} v{changed.version} is unchanged")
     else:
@@ -319,7 +311,6 @@ def follow(
         is_new=is_new and changed.changed,
         shown=shown,
     )
-    watch.advice = advice
     try:
         job = watch.until_done()
     except KeyboardInterrupt:

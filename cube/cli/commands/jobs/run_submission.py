@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from cube.cli.confirm import can_ask, confirm
 from cube.cli.exits import CONFLICT, CommandError, clean
-from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
 from cube.cli.files.origin import origin_of
 from cube.cli.files.stored_values import PendingValue, compare, overwritten, store
@@ -122,7 +121,7 @@ def review(client: Client, new: Submission) -> Review:
         )
     if not new.is_named and not is_finished(job) and (program := _other_program(job.spec, tree)):
         mistaken += (f"the existing job runs {program}, and no --name was given",)
-    sentences = (*mistaken, *map(advice_translator(job), found.losses), *local)
+    sentences = (*mistaken, *found.losses, *local)
     instead = tuple(_alternative_commands(job, new)) if mistaken else ()
     loss = Loss(f"replace job {job.name}", sentences, instead) if sentences else None
     return Review(job.version, values, loss, found.takeover)

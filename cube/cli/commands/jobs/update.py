@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shlex
 import time
-from collections.abc import Iterator
 
 import click
-from msgspec.structs import replace
 
 from cube.cli.commands.jobs.run import files_and_command, follow
 from cube.cli.commands.jobs.run_submission import retry_on_conflict
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
-from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
 from cube.client.client import Client
-from cube.client.errors import ApiProblem
 from cube.jobfile.update import GroupUpdate, updated
 from cube.model.views.jobs import JobChanged, JobView
 
@@ -99,8 +94,7 @@ def update(
         found, group = _target(settings.client, names[0], change)
         tree = json.dumps(updated(found.spec, group, change)).encode()
         again = shlex.join([f"{found.name}/{group}", *_options(change)])
-        with _in_terms_of(found):
-            ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
+        ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
     started_at = time.monotonic()
     changed = _change(settings.client, names[0], change, check_version)
     follow(settings, settings.client, changed, "submitted", began=started_at, detach=detach)
@@ -119,34 +113,11 @@ def _change(
         found, group = _target(client, name, change)
         tree = updated(found.spec, group, change)
         version = found.version if check_version is None else check_version
-        with _in_terms_of(found):
-            changed = client.update(tree, version, change.image or "")
+        changed = client.update(tree, version, change.image or "")
         _warn_about_surprises(found, group, change)
         return changed
 
     return retry_on_conflict(read_and_write, check_version)
-
-
-@contextlib.contextmanager
-def _in_terms_of(job: JobView) -> Iterator[None]:
-    """Rewrite validation errors to use the keys of the job's file.
-
-    The agent names the keys of the document that it was sent, which is never a compose file here.
-    """
-    try:
-        yield
-    except ApiProblem as problem:
-        if job.format == "compose":
-            from cube.compose.terms import error_in_compose_terms as reword
-
-            advice = advice_translator(job)
-            problem.errors = tuple(
-                replace(
-                    one, path=advice(one.path), detail=reword(one.detail), hint=reword(one.hint)
-                )
-                for one in problem.errors
-            )
-        raise
 
 
 def _warn_about_surprises(found: JobView, group: str, change: GroupUpdate) -> None:

@@ -9,7 +9,6 @@ import click
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import display_state, serves
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, out, raw, table
@@ -46,7 +45,6 @@ def why(settings: Settings, name: str | None) -> None:
         )
         _print_task(settings, task)
     found = client.job(job)
-    advice = advice_translator(found)
     problems = client.attention(job)
     is_amiss = any(
         not one.expected and one.code != FindingCode.ROLLOUT_FAILED for one in problems.items
@@ -55,8 +53,8 @@ def why(settings: Settings, name: str | None) -> None:
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))
     if task_id is None:
-        print_problems(problems, f"cube why {job}", advice)
-    print_explanations(explanations, lambda line: out(advice(line)))
+        print_problems(problems, f"cube why {job}")
+    print_explanations(explanations, out)
     for scaling in answer.autoscaling if task_id is None else ():
         _print_scaling(job, scaling)
     if has_no_problems and task_id is None:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from tests.fakes.served import Served, read, served
 
 Json = Any
@@ -179,23 +178,27 @@ async def test_warnings_about_a_compose_file_use_its_keys(path: str, status: int
         assert "groups." not in warnings
 
 
-async def test_suggestions_for_a_compose_job_use_its_keys() -> None:
-    hint = "in the job file, set groups.my-web.count = 1"
-    found = Explanation(
-        job="shop",
-        group="my-web",
-        slots=(1,),
-        kind=ExplanationKind.UNPLACED,
-        summary="",
-        suggestions=(hint,),
-    )
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/plan"])
+async def test_rejection_of_a_compose_file_uses_its_keys(path: str) -> None:
+    file = b"{name: %s, services: {my_web: {image: nginx, ports: ['8080:80']}}}"
+    async with served() as api:
+        await post(api, "/v1/jobs", 201, file % b"shop")
+        problem = await post(api, path, 409, file % b"blog")
+    assert problem["detail"].startswith("services.my_web.ports: port 8080/tcp ")
+
+
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/plan"])
+async def test_errors_in_an_edit_of_a_compose_job_use_its_keys(path: str) -> None:
     async with served() as api:
         await post(api, "/v1/jobs", 201, SHARING)
-        api.cluster.explanations = [found]
-        why: Json = await api.get("/v1/jobs/shop/why")
-        assert why["explanations"][0]["suggestions"] == [
-            "in the compose file, set services.my_web.deploy.replicas: 1"
-        ]
+        shown: Json = await api.get("/v1/jobs/shop")
+        shown["spec"]["groups"]["my-web"]["resources"] |= {"cpu": 2, "cpu_max": 1}
+        async with api.client.post(f"{path}?edit=true", json=shown["spec"]) as response:
+            problem: Json = await read(response, 422)
+    [error] = problem["errors"]
+    assert error["pointer"] == "/groups/my-web/resources/cpu_max"
+    assert error["path"] == "services.my_web.deploy.resources.limits.cpus"
+    assert error["detail"] == "1 is less than deploy.resources.reservations.cpus: 2"
 
 
 async def test_warnings_about_an_edit_of_a_compose_job_use_its_keys() -> None:

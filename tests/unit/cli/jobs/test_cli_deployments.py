@@ -15,7 +15,6 @@ from cube.cli.exits import FAILED, UNPLACED, CommandError, print_error
 from cube.cli.job_state import rollout_summary
 from cube.cli.waiting import rollout
 from cube.cli.waiting.rollout import Watch
-from cube.compose.terms import to_compose_terms
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
@@ -331,8 +330,8 @@ def test_deployment_failure_includes_a_hint_for_its_cause(
     agent = Agent({"status": "failed"})
     failed = task("t1", state="failed", reason=reason, exit_code=exit_code)
     agent.found = (failed, task("t2", state="starting"))
+    agent.wanted = msgspec.structs.replace(JOB, format="compose")
     watcher = Watch(client=agent, job="j", version=2, timeout_s=None, deployment="j.v2")  # type: ignore[arg-type]
-    watcher.advice = to_compose_terms
     with pytest.raises(CommandError) as caught:
         watcher.until_done()
     assert hint in caught.value.hint

@@ -9,6 +9,7 @@ from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
 from cube.model.job import JobSpec, PortSpec, Protocol, UpdateOrder, UpdatePolicy
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
+from cube.model.spelling import JOB_FILE
 from cube.model.task import TaskPort
 from cube.scheduler.ports import warnings
 from tests.fakes.scheduler_cluster import Cluster, web
@@ -144,11 +145,11 @@ def test_placement_binding_a_published_port_is_rejected_when_the_mesh_runs_in_th
 
 def test_job_submission_warns_about_published_port_limitations_without_a_mesh() -> None:
     here = one_host("a", "b")
-    assert warnings(here.state, publishing(1)) == []
-    assert warnings(here.state, publishing(2)) == [
+    assert warnings(here.state, publishing(1), JOB_FILE) == []
+    assert warnings(here.state, publishing(2), JOB_FILE) == [
         "groups.g.ports.http.publish: port 8080 reaches only one of the 2 tasks; "
         "there is no network between the nodes"
     ]
-    [warning] = warnings(Cluster("a", "b").state, publishing(1))
+    [warning] = warnings(Cluster("a", "b").state, publishing(1), JOB_FILE)
     assert "only on hosts where g runs" in warning
-    assert warnings(one_host("a", kind=MeshKind.KERNEL).state, publishing(2)) == []
+    assert warnings(one_host("a", kind=MeshKind.KERNEL).state, publishing(2), JOB_FILE) == []

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.compose.terms import to_compose_terms
 from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.cluster import Node
@@ -463,9 +462,18 @@ def test_why_command_reports_both_node_id_and_node_name() -> None:
     ) == (node.id, "a")
 
 
-def test_why_command_reports_failing_image_healthcheck_and_how_to_disable_it() -> None:
+@pytest.mark.parametrize(
+    ("format_", "setting"),
+    [
+        ("", "groups.web.docker.healthcheck = false"),
+        ("compose", "services.web.healthcheck: disable: true"),
+    ],
+)
+def test_why_command_reports_failing_image_healthcheck_and_how_to_disable_it(
+    format_: str, setting: str
+) -> None:
     world = World()
-    [task] = world.running(job_spec(web={}))
+    [task] = world.running(job_spec(web={}), format_=format_)
     message = "check HEALTHCHECK: curl localhost → exit code 7"
     task = world.report(
         task,
@@ -478,6 +486,4 @@ def test_why_command_reports_failing_image_healthcheck_and_how_to_disable_it() -
     assert not task.serving
     [found] = explain(world.state, 0, "shop")
     assert found.summary == f"1 task unhealthy: {message}"
-    assert "groups.web.docker.healthcheck = false turns it off" in found.suggestions[1]
-    compose_hint = to_compose_terms(found.suggestions[1])
-    assert "services.web.healthcheck: disable: true turns it off" in compose_hint
+    assert f"{setting} turns it off" in found.suggestions[1]

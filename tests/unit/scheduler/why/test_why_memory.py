@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cube.api.render_tasks import task_view
 from cube.api.slots import SlotsOfJobs, slots_of_job
-from cube.compose.terms import to_compose_terms
 from cube.model.diagnostics.explain import Explanation
 from cube.model.lifecycle import Health, TaskState
 from cube.scheduler.why.explain import explain
@@ -17,20 +18,25 @@ def explanations(world: World) -> list[Explanation]:
     return explain(world.state, 0, "shop")
 
 
-def test_oom_kills_are_reported_with_the_limit_and_the_setting_to_change() -> None:
+@pytest.mark.parametrize(
+    ("format_", "advice"),
+    [
+        ("", "in the job file, set groups.web.resources.memory_max ="),
+        ("compose", "in the compose file, set services.web.deploy.resources.limits.memory:"),
+    ],
+)
+def test_oom_kills_are_reported_with_the_limit_and_the_setting_to_change(
+    format_: str, advice: str
+) -> None:
     world = World()
-    [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
+    [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}), format_=format_)
     assert explanations(world) == []
     world.report(task, RUN, oom_kills=33)
     (explanation,) = explanations(world)
     assert (explanation.kind, explanation.slots) == ("memory", (0,))
     assert explanation.summary == "33 processes killed at its memory limit of 64 MiB"
     (hint,) = explanation.suggestions
-    assert hint == ('in the job file, set groups.web.resources.memory_max = "128MiB" (now "64MiB")')
-    assert to_compose_terms(hint) == (
-        "in the compose file, set services.web.deploy.resources.limits.memory: "
-        '"128MiB" (now "64MiB")'
-    )
+    assert hint == f'{advice} "128MiB" (now "64MiB")'
     world.report(task, RUN)
     assert explanations(world) == []
 
