@@ -52,11 +52,11 @@ def advice(failure: Reason | None, group: str, task: str, spelling: Spelling) ->
 
 def platform_advice(group: str, spelling: Spelling, node_platform: str = "") -> tuple[str, ...]:
     """Return advice for an image that is built for another architecture than the nodes."""
+    key = spelling.group(group, "docker.platform")
     flag = f"--platform {node_platform}" if node_platform else "--platform"
     return (
         f"use an image for the nodes' architecture: cube run --build, or docker build {flag}",
-        f"or use emulation (slow): set groups.{group}.docker.platform, and install qemu-user-static "
-        "on the nodes",
+        f"or use emulation (slow): set {key}, and install qemu-user-static on the nodes",
     )
 
 

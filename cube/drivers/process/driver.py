@@ -407,7 +407,7 @@ class ProcessDriver:
 
     async def _end_for_disk(self, identity: Identity, quota: Quota, held: int) -> None:
         limit = format_size(quota.limit_bytes)
-        text = f"its directory uses {format_size(held)} ({held} bytes); resources.disk is {limit}"
+        text = f"its directory uses {format_size(held)} ({held} bytes); its disk limit is {limit}"
         await asyncio.to_thread(self._attempts.record_kill_reason, identity, DISK_EXCEEDED, text)
         await self.stop(*identity, "SIGKILL", 0)
 

@@ -313,7 +313,7 @@ async def test_task_over_disk_limit_is_killed_and_restarted_with_empty_directory
             False,
         )
         assert "uses 1.9 MiB (2" in observation.message
-        assert observation.message.endswith("; resources.disk is 1 MiB")
+        assert observation.message.endswith("; its disk limit is 1 MiB")
         assert await rig.driver.inspect(task_id, 1) == observation
         await rig.restart()  # A restarted agent reports the same result.
         assert await rig.driver.recover() == [observation]

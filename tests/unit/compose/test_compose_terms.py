@@ -8,7 +8,9 @@ import pytest
 
 from cube.compose.keys import SECTIONS, Support
 from cube.jobfile import keys
+from cube.model.diagnostics import refusals
 from cube.model.spelling import COMPOSE, JOB_FILE, Spelling
+from cube.scheduler.advice import start_failure_advice
 from tests.unit.compose.composing import service_errors
 
 SPELLING = Spelling(COMPOSE, "my-shop", {"my-db": ["my_db"]})
@@ -42,6 +44,25 @@ SPELLING = Spelling(COMPOSE, "my-shop", {"my-db": ["my_db"]})
 def test_path_is_spelled_for_the_format_of_the_file(path: str, expected: str) -> None:
     assert SPELLING.path(path) == expected
     assert JOB_FILE.path(path) == path
+
+
+@pytest.mark.parametrize(
+    "code",
+    sorted(
+        {
+            *refusals.IMAGE_ERRORS,
+            *refusals.KEYS,
+            *refusals.BAD_OPTION,
+            refusals.IMAGE_PLATFORM,
+            refusals.PORT_TAKEN,
+        }
+    ),
+)
+def test_advice_after_a_failed_start_names_the_service(code: str) -> None:
+    advice = "\n".join(start_failure_advice(code, "my-db", SPELLING) or ())
+    assert "services.my_db" in advice
+    assert "groups." not in advice
+    assert "job file" not in advice
 
 
 def group_keys() -> list[str]:

@@ -285,3 +285,13 @@ def test_why_command_suggests_adding_the_new_name_of_a_renamed_node_to_the_const
     assert any("node.labels.name in [old, b]" in hint for hint in suggestions_for(cluster)), (
         suggestions_for(cluster)
     )
+
+
+def test_suggestion_for_a_taken_host_port_uses_the_syntax_of_a_compose_file() -> None:
+    cluster = Cluster("a")
+    cluster.submit(job("first", one(ports={"http": PortSpec(host=80)})))
+    cluster.settle()
+    cluster.submit(web(1, ports={"http": PortSpec(host=80)}), "compose")
+    assert suggestions_for(cluster)[0] == (
+        "in the compose file: services.g.ports: omit the host port 80 to use any free port"
+    )

@@ -65,3 +65,11 @@ def test_why_command_reports_task_on_a_node_outside_the_mesh() -> None:
     assert network_summaries(cluster) == [
         "db on n2 is not reachable by name: the node is not in the network (install nftables)"
     ]
+
+
+def test_suggestion_to_share_a_network_uses_the_syntax_of_a_compose_file() -> None:
+    cluster = MeshCluster("n1")
+    cluster.submit(job("shop", {"db": container()}))
+    cluster.submit(job("blog", {"web": container(env={"DB": "db.shop:5432"})}), "compose")
+    hints = [hint for item in explain(cluster.state, 0, "blog") for hint in item.suggestions]
+    assert "in the compose file: services.web.networks: add shop, an external network" in hints
