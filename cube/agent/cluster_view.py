@@ -25,6 +25,7 @@ from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterSettings, ClusterState, Node
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.commands import Body, SubmitJob, TaskReport
 from cube.model.derived import Derived, once_per_change
 from cube.model.diagnostics.dry_run import DryRun
@@ -34,7 +35,6 @@ from cube.model.diagnostics.missing_data import emptied_warnings, missing_data_w
 from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
-from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId
 from cube.model.leases import leaderless_warning
 from cube.model.levels import versions
@@ -63,16 +63,18 @@ SUCCESSOR_TIMEOUT_S = 2.0
 SUCCESSOR_POLL_INTERVAL_S = 0.02
 
 
-def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[str]:
+def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[WarningText]:
     """Return a warning for each live node whose log history differs from this node's.
 
     Histories diverge when a cluster is recovered or restored while some nodes keep their old data.
     Only the operator can decide which history to keep.
     """
     return [
-        f"node {member.name} at {member.http_address} has a different history of this cluster, "
-        "which was recovered or restored; choose the history to keep, and restart the other nodes "
-        "with empty data directories"
+        WarningText(
+            f"node {member.name} at {member.http_address} has a different history of this cluster, "
+            "which was recovered or restored",
+            "choose the history to keep, and restart the other nodes with empty data directories",
+        )
         for member in members
         if member.state == "alive" and member.name and member.lineage != lineage
     ]
@@ -108,14 +110,16 @@ def explain_leader(
     ]
 
 
-def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[str]:
+def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[WarningText]:
     """Return a warning for each node that has applied entries missing from this leader's log.
 
     Only committed entries are applied, so the leader's disk must have reverted to older data.
     """
     return [
-        f"{member.name} has log entries that the leader has lost; to restore them, stop all other "
-        f"agents and run cube cluster recover on {member.name}"
+        WarningText(
+            f"{member.name} has log entries that the leader has lost",
+            f"to restore them, stop all other agents and run cube cluster recover on {member.name}",
+        )
         for member in members
         if status.role is RaftRole.LEADER
         and (member.state, member.lineage) == ("alive", status.lineage)
@@ -124,19 +128,28 @@ def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[st
     ]
 
 
-def _rotation_warning(state: ClusterState) -> str:
+def _rotation_warning(state: ClusterState) -> WarningText | None:
     rotation = state.trust.rotation
     if rotation is None:
-        return ""
+        return None
     lagging = behind(state.nodes.values(), rotation)
     waits = f", waiting for {', '.join(node.name for node in lagging)}" if lagging else ""
-    return f"the cluster's CA is being replaced{waits}; cube cluster rotate-ca shows the progress"
+    return WarningText(
+        f"the cluster's CA is being replaced{waits}", "cube cluster rotate-ca shows the progress"
+    )
 
 
-def _network_warnings(nodes: immutables.Map[NodeId, Node], settings: ClusterSettings) -> list[str]:
+def _network_warnings(
+    nodes: immutables.Map[NodeId, Node], settings: ClusterSettings
+) -> list[WarningText]:
     """Return the warnings about the tasks' network, which depend on no other part of the state."""
     state = ClusterState(nodes=nodes, settings=settings)
-    return without_egress(state) or path_warnings(state)
+    return _summaries(*without_egress(state)) or path_warnings(state)
+
+
+def _summaries(*texts: str | None) -> list[WarningText]:
+    """Return a warning without details for each text that is not empty."""
+    return [WarningText(text) for text in texts if text]
 
 
 def _versions_of(nodes: Mapping[NodeId, Node]) -> str:
@@ -267,10 +280,17 @@ class ClusterView:
         await self.node.voter_loop.remove_vote(node_id)
 
     def warnings(self) -> tuple[str, ...]:
-        return tuple(text for texts in self.warnings_by_topic().values() for text in texts)
+        state = self._feed.state
+        texts = [
+            *(str(text) for texts in self.warnings_by_topic().values() for text in texts),
+            # These have no topic, because more precise findings cover them.
+            self._full.of(state.nodes),
+            *standby_warnings(state, self.node.leader_clock.now_ms()),
+            *silent_drivers(state),
+        ]
+        return tuple(filter(None, texts))
 
-    def warnings_by_topic(self) -> dict[Topic, list[str]]:
-        """Return the warnings of `cube status`, in the order in which they are shown."""
+    def warnings_by_topic(self) -> dict[Topic, list[WarningText]]:
         node, state = self.node, self._feed.state
         status, members, now_ms = node.log.status(), node.members(), node.leader_clock.now_ms()
         clocks = wrong_clocks(
@@ -278,17 +298,18 @@ class ClusterView:
             for member in members
             if member.state == "alive" and member.stats is not None
         )
-        found: dict[Topic, Sequence[str | None]] = {
-            Topic.LOG: [status.fault and f"this node cannot write its log: {status.fault}"],
+        by_topic: dict[Topic, Sequence[WarningText | None]] = {
+            Topic.LOG: _summaries(
+                status.fault and f"this node cannot write its log: {status.fault}"
+            ),
             # Any node can see that the cluster has only one voter, but only the leader knows the
             # reason.
             Topic.VOTERS: [
-                node.voter_loop.why or (ONE_VOTER if len(status.voters) == 1 else ""),
-                "" if status.leader else leaderless_warning(state, self._node_id),
+                node.voter_loop.why or (ONE_VOTER if len(status.voters) == 1 else None),
+                None if status.leader else leaderless_warning(state, self._node_id),
             ],
             Topic.MASS_FAILURE: [self._brake.of(state.nodes)],
-            Topic.IMAGE_SPACE: [self._full.of(state.nodes)],
-            Topic.RESTARTS: restarts(state, now_ms),
+            Topic.RESTARTS: _summaries(*restarts(state, now_ms)),
             Topic.STATE_COPIES: self._replicas.of(state.nodes),
             Topic.LOST_VOLUMES: [
                 *self._lost_volumes.of(state.volumes),
@@ -296,24 +317,22 @@ class ClusterView:
                 *emptied_warnings(state, now_ms, is_suspicious=True),
             ],
             Topic.EMPTIED_VOLUMES: emptied_warnings(state, now_ms, is_suspicious=False),
-            Topic.STANDBYS: standby_warnings(state, now_ms),
             Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
-            Topic.DRIVERS: silent_drivers(state),
             Topic.NETWORK: self._network_warnings(state.nodes, state.settings),
             Topic.CA_ROTATION: [_rotation_warning(state)],
             Topic.JOIN_TOKENS: endless_token_warnings(state.trust.all_join_tokens()),
             Topic.ENROLMENTS: enrolment_warnings(state.trust.join_tokens, now_ms),
             Topic.CLOCKS: [clocks],
-            Topic.RELEASES: [self._versions.of(state.nodes)],
-            Topic.AGENTS: failing(members),
-            Topic.CLUSTER_BACKUPS: failed_backups(members),
+            Topic.RELEASES: _summaries(self._versions.of(state.nodes)),
+            Topic.AGENTS: _summaries(*failing(members)),
+            Topic.CLUSTER_BACKUPS: _summaries(*failed_backups(members)),
             Topic.HISTORY: [
                 *lineage_warnings(status.lineage, members),
                 *ahead_of_leader(status, members),
             ],
             Topic.NOTIFICATIONS: failing_targets(state.notifications),
         }
-        return {topic: [text for text in texts if text] for topic, texts in found.items()}
+        return {topic: [text for text in texts if text] for topic, texts in by_topic.items()}
 
     def own_reports(self) -> tuple[TaskReport, ...]:
         return self.node.own_reports()

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from cube.api.shortfalls import JobGaps, shortfall, trimmed
 from cube.api.slots import JobStatus, SlotsOfJobs, count_everywhere
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation
@@ -31,13 +32,40 @@ from cube.model.diagnostics.volume_standbys import (
     remaining_names,
     watched_sets,
 )
-from cube.model.findings import Finding, FindingCode, Topic
+from cube.model.finding_records import FindingCode
+from cube.model.findings import (
+    AwaitsPromotion,
+    BackupFailed,
+    BackupLate,
+    CertificateFailed,
+    ClusterWarning,
+    DiskFull,
+    DnsFailed,
+    DnsForeign,
+    EngineDown,
+    FailedOver,
+    FailoverPossible,
+    Finding,
+    JobFinding,
+    NodeDown,
+    NodeFinding,
+    NodeSilent,
+    NoQuorum,
+    OutOfMemory,
+    RolloutFailed,
+    RolloutPaused,
+    RunFailed,
+    RunStuck,
+    SiteOnOneNode,
+    StandbyBehind,
+    TooFewAddressHolders,
+    VolumeFinding,
+)
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import ANSWERING, NodeStatus, TaskState
 from cube.model.resources import DISK_FACT, DISK_SHORT
-from cube.model.sessions import one_line
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
 from cube.model.units import format_duration, listed
@@ -68,17 +96,11 @@ EXPECTED_TOPICS = frozenset(
 )
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
-Warnings = Mapping[Topic, Sequence[str]]
+Warnings = Mapping[Topic, Sequence[WarningText]]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
 # These are shown even if they are expected.
-_NOTES = (
-    FindingCode.WARNING,
-    FindingCode.DNS_FOREIGN,
-    FindingCode.STANDBY_BEHIND,
-    FindingCode.FAILED_OVER,
-)
-_NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum, and no volume can fail over"
+_NOTES = (ClusterWarning, DnsForeign, StandbyBehind, FailedOver)
 
 
 def findings(
@@ -89,7 +111,7 @@ def findings(
     `warnings` and `explain` are those of ports.cluster.Cluster.
     """
     bereft: dict[NodeId, set[str]] = {}
-    found = [
+    problems = [
         *_of_jobs(state, now_ms, slots, explain, bereft),
         *_of_nodes(state, now_ms, bereft),
         *_of_certificates(state, now_ms),
@@ -100,90 +122,67 @@ def findings(
         *_of_standbys(state, now_ms),
         *_of_failovers(state, now_ms),
     ]
-    # These topics have more precise findings of their own.
-    others = {**warnings, Topic.IMAGE_SPACE: (), Topic.STANDBYS: (), Topic.DRIVERS: ()}
     if state.settings.volumes.repository and Topic.VOLUME_BACKUPS in warnings:
-        found += _of_backups(state, now_ms)
-        others[Topic.VOLUME_BACKUPS] = repository_warnings(state)
-    found += [
-        Finding(
-            FindingCode.WARNING,
+        # Each volume gets a finding of its own instead of a warning.
+        problems += _of_backups(state, now_ms)
+        warnings = {**warnings, Topic.VOLUME_BACKUPS: repository_warnings(state)}
+    problems += [
+        ClusterWarning(
             topic.value,
-            number=len(texts),
-            detail=text,
+            headline=text.summary,
+            count=len(texts),
+            detail=text.detail,
             is_implied=topic is Topic.MASS_FAILURE,
             is_expected=topic in EXPECTED_TOPICS,
             is_outage=topic is Topic.NETWORK,
         )
-        for topic, texts in others.items()
+        for topic, texts in warnings.items()
         for text in texts
     ]
-    found.sort(key=lambda one: (one.is_expected, _URGENCY[one.code], one.subject))
-    unique: dict[tuple[str, str], Finding] = {}
-    for one in found:
-        detail = one_line(" ".join(one.detail.split()), SHOWN_CHARS_MAX)
-        text = detail if one.code is FindingCode.WARNING else ""
-        unique.setdefault((one.problem, text), replace(one, detail=detail))
+    unique: dict[ClusterWarning | str, Finding] = {}
+    for finding in sorted(problems, key=_rank):
+        identity = finding if isinstance(finding, ClusterWarning) else finding.problem
+        unique.setdefault(identity, finding.shortened(SHOWN_CHARS_MAX))
     return list(unique.values())
 
 
-def shown(found: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding]:
+def _rank(finding: Finding) -> tuple[bool, bool, int, str]:
+    return finding.is_hidden, finding.is_expected, _URGENCY[finding.code], finding.subject
+
+
+def shown(problems: Sequence[Finding], lost_quorum: Finding | None) -> list[Finding]:
     """Return the findings for people to read, which leave out tasks that are merely starting."""
-    found = [
+    if lost_quorum is not None:
+        return [lost_quorum, *shown([finding.without_quorum() for finding in problems], None)]
+    return [
         # This may be a choice, so it is announced once but shown only as a note.
-        replace(one, is_expected=True) if one.code is FindingCode.SITE_ON_ONE_NODE else one
-        for one in found
-        if not one.is_expected or one.code in _NOTES
+        replace(finding, is_expected=True) if isinstance(finding, SiteOnOneNode) else finding
+        for finding in problems
+        if not finding.is_hidden and (not finding.is_expected or isinstance(finding, _NOTES))
     ]
-    if lost_quorum is None:
-        return list(found)
-    absences = (FindingCode.NODE_DOWN, FindingCode.NODE_SILENT)
-
-    def without_promise(one: Finding) -> Finding:
-        if one.code is FindingCode.SITE_DOWN and one.is_implied:
-            return replace(one, detail="Cube cannot change its DNS records without a quorum")
-        return replace(one, detail=_NO_REPLACEMENTS) if one.code in absences else one
-
-    possible = FindingCode.FAILOVER_POSSIBLE
-    return [lost_quorum, *(without_promise(one) for one in found if one.code is not possible)]
 
 
 def concerns(state: ClusterState, finding: Finding, job: Job) -> bool:
     """Return True if the finding is about the job, its volumes or sites, or one of its nodes."""
-    match finding.code:
-        case FindingCode.NO_QUORUM:
-            return True
-        case FindingCode.WARNING:
-            return False
-        case (
-            FindingCode.NODE_DOWN
-            | FindingCode.NODE_SILENT
-            | FindingCode.ENGINE_DOWN
-            | FindingCode.DISK_FULL
-        ):
+    match finding:
+        case JobFinding() | CertificateFailed():
+            return finding.job == job.name
+        case NodeFinding():
             newest = {(task.group, task.slot): task for task in _by_age(state, job)}
-            node_id = state.node_names.get(finding.subject)
+            node_id = state.node_names.get(finding.node)
             return any(
                 task.node_id == node_id and (task.state is TaskState.LOST or not task.released)
                 for task in newest.values()
             )
-        case (
-            FindingCode.BACKUP_FAILED
-            | FindingCode.BACKUP_LATE
-            | FindingCode.STANDBY_BEHIND
-            | FindingCode.FAILOVER_POSSIBLE
-            | FindingCode.FAILED_OVER
-        ):
-            records = records_named(state, finding.subject.partition("@")[0])
+        case VolumeFinding():
+            records = records_named(state, finding.volume_name)
             return any(record.job == job.name for record in records)
-        case FindingCode.DNS_FAILED | FindingCode.DNS_FOREIGN:
+        case DnsFailed() | DnsForeign():
             return has_troubled_name(state, job, finding.code)
-        case FindingCode.FLOATING_ADDRESS:
+        case TooFewAddressHolders():
             return any(group.ingress for group in job.spec.groups.values())
-        case FindingCode.CERTIFICATE:
-            return finding.name == job.name
         case _:
-            return finding.subject == job.name
+            return isinstance(finding, NoQuorum)
 
 
 def _by_age(state: ClusterState, job: Job) -> list[Task]:
@@ -218,22 +217,22 @@ def _of_nodes(
     for node in state.nodes.values():
         is_absent, jobs = node.status is not NodeStatus.READY, bereft.get(node.id, set())
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-            yield Finding(FindingCode.NODE_DOWN, node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
+            yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
             why = node.status_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
             is_benign = is_new or is_restarting(node, now_ms) or node.status_reason == ANSWERING
-            yield Finding(FindingCode.NODE_SILENT, node.name, detail=why, is_expected=is_benign)
+            yield NodeSilent(node.name, detail=why, is_expected=is_benign)
         if dead := _dead_drivers(state, node):
             tasks = state.tasks_of_node(node.id)
             jobs = jobs | {task.job for task in tasks if task.live and task.driver in dead}
             names = listed(sorted(jobs), NAMED_JOBS_MAX)
             why = "; ".join(info.reason for info in dead.values())
-            found = Finding(FindingCode.ENGINE_DOWN, node.name, names, detail=why)
-            yield replace(found, is_implied=is_absent, since_ms=node.engine_down_at_ms)
+            since_ms = node.engine_down_at_ms
+            yield EngineDown(node.name, names, detail=why, is_implied=is_absent, since_ms=since_ms)
         short = (info.reason for _, info in sorted(node.facts.drivers.items()) if _is_short(info))
         if why := next(short, node.facts.images_full):
-            yield Finding(FindingCode.DISK_FULL, node.name, detail=why, is_implied=is_absent)
+            yield DiskFull(node.name, detail=why, is_implied=is_absent)
 
 
 def _of_jobs(
@@ -284,8 +283,8 @@ def _of_jobs(
         for gap in gaps:
             if gap.is_outage and gap.cause_on is not None:
                 bereft.setdefault(gap.cause_on, set()).add(job.name)
-        if found := shortfall(job, summary.status, gaps):
-            yield found
+        if finding := shortfall(job, summary.status, gaps):
+            yield finding
 
 
 def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
@@ -306,7 +305,7 @@ def _of_memory(state: ClusterState, job: Job, now_ms: int) -> Iterator[Finding]:
     if kills:
         name = next(iter(kills)) if len(kills) == 1 else ""
         why = describe_oom_kills(sum(kills.values()), limit_bytes)
-        yield Finding(FindingCode.OUT_OF_MEMORY, job.name, name, len(kills), why)
+        yield OutOfMemory(job.name, name, detail=why)
 
 
 def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
@@ -315,7 +314,7 @@ def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
     runs, decided = job.cron.runs, (RunStatus.COMPLETED, RunStatus.FAILED)
     last = next((run for run in reversed(runs) if run.status in decided), None)
     if last is not None and last.status is RunStatus.FAILED:
-        yield Finding(FindingCode.RUN_FAILED, job.name, "", last.run, last.message)
+        yield RunFailed(job.name, last.run, detail=last.message)
     took = (r.finished_at_ms - r.started_at_ms for r in runs if r.status is RunStatus.COMPLETED)
     limit_ms = max(STUCK_MS_MIN, STUCK_FACTOR * max(took, default=0))
     ended = [run for run in runs if run.finished_at_ms and run.run][-REPLACED_RUNS_MIN:]
@@ -328,23 +327,23 @@ def _of_runs(job: Job, now_ms: int) -> Iterator[Finding]:
                 why += ", and later runs are skipped"
             if not any(group.time_limit_ms for group in job.spec.groups.values()):
                 why += "; set time_limit (under x-cube in a compose file) to stop such runs"
-            yield Finding(FindingCode.RUN_STUCK, job.name, "", run.run, why)
+            yield RunStuck(job.name, run.run, detail=why)
     if job.spec.cron.overlap is Overlap.REPLACE and len(replaced) == REPLACED_RUNS_MIN:
         why = f"each of the last {REPLACED_RUNS_MIN} runs was stopped before it finished"
-        yield Finding(FindingCode.RUN_STUCK, job.name, "", replaced[-1].run, why)
+        yield RunStuck(job.name, replaced[-1].run, detail=why)
 
 
 def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
     newest = job.deployment
     if newest is None:
         return
-    for one in job.deployments:
-        has_failed = one.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
-        if has_failed and one.version in (newest.version, newest.rolls_back):
-            why = one.message
-            yield Finding(FindingCode.ROLLOUT_FAILED, job.name, "", one.version, why)
+    for deployment in job.deployments:
+        has_failed = deployment.status in (DeploymentStatus.FAILED, DeploymentStatus.ROLLED_BACK)
+        if has_failed and deployment.version in (newest.version, newest.rolls_back):
+            why = deployment.message
+            yield RolloutFailed(job.name, deployment.version, detail=why)
     if newest.resumes:
-        yield Finding(FindingCode.ROLLOUT_PAUSED, job.name, "", newest.version, newest.message)
+        yield RolloutPaused(job.name, newest.version, detail=newest.message)
     if not newest.is_open:
         return
     for name in filter(job.is_gated, job.spec.groups):
@@ -355,7 +354,7 @@ def _of_rollout(state: ClusterState, job: Job) -> Iterator[Finding]:
             wanted = min(wanted, count_everywhere(state, job, group, tasks))
         new = (task for task in tasks if job.same_container(name, task.version, job.version))
         if sum(task.live and task.serving for task in new) >= wanted:
-            yield Finding(FindingCode.AWAITS_PROMOTION, job.name, "", job.version)
+            yield AwaitsPromotion(job.name, job.version)
 
 
 def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
@@ -363,37 +362,40 @@ def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:
         data = volume.data
         if volume.status is BackupStatus.OK:
             continue
-        code, why = FindingCode.BACKUP_LATE, "it has no backup"
+        why = "it has no backup"
         if data.backup is not None:
             why = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
         if volume.running_ms:
             why += f"; a backup has been running for {format_duration(volume.running_ms)}"
         if cause := describe_backup_failure(data, volume.node):
-            code, why = FindingCode.BACKUP_FAILED, f"{cause.why}; {why}"
+            why = f"{cause.why}; {why}"
             if cause.code == FailureCode.REPOSITORY_GONE:
                 why += f"; {cause.hint}"
             elif data.backup_failure and (
                 hint := freeze_hint(state, data.node_id, data.name, data.backup_failure)
             ):
                 why += f"; {hint}"
-        yield Finding(code, data.name, detail=why, is_implied=_is_absent(state, data.node_id))
+        kind = BackupFailed if cause else BackupLate
+        yield kind(data.name, detail=why, is_implied=_is_absent(state, data.node_id))
 
 
 def _of_standbys(state: ClusterState, now_ms: int) -> Iterator[Finding]:
-    for one in watched_sets(state, now_ms):
-        if not one.is_used:
+    for watched in watched_sets(state, now_ms):
+        if not watched.is_used:
             continue
-        if outlook := describe_outlook(state, one, now_ms):
-            begun = running_failover(state, one)
-            name = "" if begun is None else begun.id
-            yield Finding(FindingCode.FAILOVER_POSSIBLE, one.reference(state), name, 0, outlook)
-        elif (why := standby_problem(state, one, now_ms)) or describe_exposure(state, one):
-            yield Finding(
-                FindingCode.STANDBY_BEHIND,
-                one.reference(state),
-                number=int(one.is_unprotected),
-                detail=why or describe_exposure(state, one),
-                is_implied=_is_absent(state, one.volume_set.node_id),
+        if outlook := describe_outlook(state, watched, now_ms):
+            begun = running_failover(state, watched)
+            yield FailoverPossible(
+                watched.reference(state), begun.id if begun else "", detail=outlook
+            )
+            # The standby is not examined while the volume's node is gone.
+            yield StandbyBehind(watched.reference(state), is_hidden=True)
+        elif (why := standby_problem(state, watched, now_ms)) or describe_exposure(state, watched):
+            yield StandbyBehind(
+                watched.reference(state),
+                is_out_of_sync=watched.is_unprotected,
+                detail=why or describe_exposure(state, watched),
+                is_implied=_is_absent(state, watched.volume_set.node_id),
                 is_expected=not why,
             )
 
@@ -404,22 +406,23 @@ def _of_failovers(state: ClusterState, now_ms: int) -> Iterator[Finding]:
     One that lost nothing needs no acknowledgement, and remains as a note for a while.
     """
     known = state.notifications
-    for one in state.storage.failovers:
-        if not (names := remaining_names(one)):
+    for failover in state.storage.failovers:
+        if not (names := remaining_names(failover)):
             continue  # a new volume may have taken the name
-        how = " automatically" if one.is_automatic else ""
-        loss = describe_loss(one)
-        why = f"it moved{how} from {one.source_name} to {one.target_name}; {loss}"
-        finding = Finding(FindingCode.FAILED_OVER, names[0], one.id, int(one.is_lossless), why)
-        is_recent = now_ms - one.at_ms < ANNOUNCE_FAILOVER_MS
+        how = " automatically" if failover.is_automatic else ""
+        loss = describe_loss(failover)
+        why = f"it moved{how} from {failover.source_name} to {failover.target_name}; {loss}"
+        finding = FailedOver(names[0], failover.id, failover.is_lossless, detail=why)
+        key = finding.record().key
+        is_recent = now_ms - failover.at_ms < ANNOUNCE_FAILOVER_MS
         is_due = (
             any(not target.is_heartbeat for target in known.targets.values())
             and is_recent
-            and all(sent.key != finding.key for notice in known.notices for sent in notice.opened)
+            and all(sent.key != key for notice in known.notices for sent in notice.opened)
         )
-        if is_due or not one.is_acknowledged:
+        if is_due or not failover.is_acknowledged:
             yield finding
-        elif one.is_lossless and is_recent:
+        elif failover.is_lossless and is_recent:
             yield replace(finding, is_expected=True)
 
 
@@ -432,4 +435,4 @@ def _of_certificates(state: ClusterState, now_ms: int) -> Iterator[Finding]:
             for name in troubled.intersection(names_of(group)):
                 view = site_view(state, name, now_ms)
                 if view.state != "own":
-                    yield Finding(FindingCode.CERTIFICATE, name, job_name, detail=view.certificate)
+                    yield CertificateFailed(name, job_name, detail=view.certificate)

@@ -1,4 +1,4 @@
-"""Correct the scheduler's explanations for a caller with a partial view, or without a quorum."""
+"""Correct the scheduler's explanations for a caller with a partial view."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from cube.api.shortfalls import trimmed
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle, Reason
 from cube.scheduler.why.empty_slots import KEPT_ROOM, tally
 from cube.scheduler.why.group import task_count
-from cube.scheduler.work import WaitCause
 
 _HIDDEN: dict[str, str] = {
     Obstacle.KEPT: KEPT_ROOM,
@@ -58,13 +57,3 @@ def _blocked(seen: Explanation, real: Explanation) -> Explanation:
         nodes=nodes,
         suggestions=(*seen.suggestions, _HINT),
     )
-
-
-def without_promises(found: list[Explanation]) -> list[Explanation]:
-    """Leave out the explanations that say what a leader would do next, such as a failover."""
-    promising = (ExplanationKind.WAITING, ExplanationKind.UNPLACED)
-    return [
-        one
-        for one in found
-        if one.kind not in promising or any(r.code == WaitCause.VOLUME_LOST for r in one.reasons)
-    ]

@@ -1,7 +1,7 @@
 """Find the jobs in which fewer tasks serve than were asked for.
 
 The rule starts from this symptom, so it also reports causes that nobody has thought of. A known
-cause only chooses the finding's code and detail. Each job has at most one such finding.
+cause only chooses the finding's kind and detail. Each job has at most one such finding.
 """
 
 from __future__ import annotations
@@ -18,7 +18,16 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.diagnostics.refusals import VOLUME_MISSING
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import (
+    Finding,
+    JobFailed,
+    Shortfall,
+    TasksDown,
+    TasksFailing,
+    TasksUnhealthy,
+    TasksUnplaced,
+    TasksWaiting,
+)
 from cube.model.ids import JobId, NodeId, task_name
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
@@ -67,7 +76,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    code: FindingCode
+    kind: type[Shortfall]
     detail: str
     count: int
     since_ms: int
@@ -110,15 +119,15 @@ def shortfall(job: Job, status: JobStatus, gaps: Sequence[Gap]) -> Finding | Non
         return None
     details = list(dict.fromkeys(gap.detail for gap in gaps if gap.detail))
     if is_over:
-        return Finding(FindingCode.JOB_FAILED, job.name, detail="".join(details[:1]))
-    codes, count = {gap.code for gap in gaps}, sum(gap.count for gap in gaps)
+        return JobFailed(job.name, detail="".join(details[:1]))
+    kind = gaps[0].kind if len({gap.kind for gap in gaps}) == 1 else TasksDown
+    count = sum(gap.count for gap in gaps)
     outages = [gap for gap in gaps if gap.is_outage]
-    return Finding(
-        gaps[0].code if len(codes) == 1 else FindingCode.TASKS_DOWN,
+    return kind(
         job.name,
-        gaps[0].name if count == 1 else "",
-        count,
-        "; ".join(details[:CAUSES_MAX]),
+        task=gaps[0].name if count == 1 else "",
+        count=count,
+        detail="; ".join(details[:CAUSES_MAX]),
         is_implied=gaps[0].cause_on is not None,
         is_expected=not unexpected,
         is_outage=bool(outages),
@@ -167,7 +176,7 @@ class JobGaps:
                 last = tasks[-1:] or (former if slot is not None else [])
                 gap = Gap(
                     name="" if slot is None else task_name(job.name, name, slot),
-                    code=cause[0],
+                    kind=cause[0],
                     detail=cause[1],
                     count=1 + omitted.get((job.id, name, slot or 0), 0),
                     since_ms=since_ms,
@@ -184,8 +193,8 @@ class JobGaps:
 
     def _cause(
         self, name: str, slot: int | None, tasks: Sequence[Task]
-    ) -> tuple[FindingCode, str] | None:
-        """Return the code and the detail of the slot's gap, or None if it has no gap."""
+    ) -> tuple[type[Shortfall], str] | None:
+        """Return the kind and the detail of the slot's gap, or None if it has no gap."""
         state, job, group = self._state, self._job, self._job.spec.groups[name]
         if not tasks:
             return self._cause_of_empty(name, slot, "")
@@ -196,7 +205,7 @@ class JobGaps:
             causes = (one for task in reversed(tasks) for one in failures_of(task))
             why = next((cause.message for cause in causes), "")
             # A cron job's run is reported once it has failed.
-            return None if job.parent else (FindingCode.TASKS_FAILING, why)
+            return None if job.parent else (TasksFailing, why)
         if any(task.serving for task in tasks):
             return None
         is_between_runs = newest.live and newest.state is not TaskState.RUNNING
@@ -204,7 +213,7 @@ class JobGaps:
             return None
         message = newest.shown_message
         if newest.live and _is_unhealthy(job, newest):
-            return None if job.parent else (FindingCode.TASKS_UNHEALTHY, message)
+            return None if job.parent else (TasksUnhealthy, message)
         where = f"{newest.state.value} on {state.name_of_node(newest.node_id)}"
         if newest.state is TaskState.RUNNING:
             if group.one_shot or job.spec.type is JobType.BATCH:
@@ -212,11 +221,11 @@ class JobGaps:
             where += ", but not healthy yet"
         where += f": {message}" if message else ""
         if not newest.ended:
-            return FindingCode.TASKS_DOWN, where
+            return TasksDown, where
         verdict = slot_history(job, group, tasks, state, self._now_ms).verdict
         if verdict is Next.DONE and has_quit(job, group, newest):
             why = "it exited with code 0, and its restart policy does not restart it"
-            return FindingCode.TASKS_DOWN, f"{why}; to start it: cube restart {job.name}"
+            return TasksDown, f"{why}; to start it: cube restart {job.name}"
         if verdict is Next.DONE or (verdict is Next.OVER and job.spec.type is JobType.BATCH):
             return None
         return self._cause_of_empty(name, slot, where)
@@ -232,15 +241,17 @@ class JobGaps:
             for number in (*one.slots, *([None] if one.nodes else []))
         }
 
-    def _cause_of_empty(self, name: str, slot: int | None, last: str) -> tuple[FindingCode, str]:
+    def _cause_of_empty(
+        self, name: str, slot: int | None, last: str
+    ) -> tuple[type[Shortfall], str]:
         if self._explanations is None:
-            return FindingCode.TASKS_UNPLACED, ""
+            return TasksUnplaced, ""
         why = self._explanations.get((name, slot))
         if why is None:
-            return FindingCode.TASKS_DOWN, last
+            return TasksDown, last
         is_waiting = why.kind is ExplanationKind.WAITING
-        code = FindingCode.TASKS_WAITING if is_waiting else FindingCode.TASKS_UNPLACED
-        return code, why.cause or why.summary
+        kind = TasksWaiting if is_waiting else TasksUnplaced
+        return kind, why.cause or why.summary
 
     def _since_ms(self, tasks: Sequence[Task]) -> int:
         """Return when the slot stopped serving, or 0 if it has not run since it was asked for.
@@ -264,11 +275,11 @@ class JobGaps:
         return 0
 
     def _is_expected(
-        self, group: GroupSpec, tasks: Sequence[Task], code: FindingCode, since_ms: int
+        self, group: GroupSpec, tasks: Sequence[Task], kind: type[Shortfall], since_ms: int
     ) -> bool:
         """Return True if the gap comes from work that was asked for, and that is not overdue."""
         job, deployment = self._job, self._job.deployment
-        if code not in (FindingCode.TASKS_DOWN, FindingCode.TASKS_WAITING):
+        if kind not in (TasksDown, TasksWaiting):
             return False
         if tasks and not _is_planned(tasks[-1]):
             return False

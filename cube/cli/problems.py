@@ -6,7 +6,7 @@ import msgspec
 
 from cube.cli.exits import clean
 from cube.cli.output import out, raw
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 from cube.model.units import plural
 from cube.model.views.notifications import AttentionView
 

@@ -29,6 +29,7 @@ from cube.cluster.core.voter_selection import (
 )
 from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import WarningText
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -64,7 +65,7 @@ class _LogPosition(msgspec.Struct, frozen=True):
 class VoterLoop:
     """The loop that adds and removes voters and transfers leadership.
 
-    On the leader, `why` describes any problem with the set of voters. It is empty on other nodes.
+    On the leader, `why` describes any problem with the set of voters. It is None on other nodes.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class VoterLoop:
         # Raft term in which the log positions were recorded; a new leader starts afresh
         self._positions_term = -1
         self._status_changed = asyncio.Event()
-        self.why = ""
+        self.why: WarningText | None = None
 
     def on_log_status(self, _status: LogStatus) -> None:
         self._status_changed.set()
@@ -234,7 +235,7 @@ class VoterLoop:
     def _decide(self) -> Decision:
         state = self._feed.state
         if not self._log.status().leads or not state.nodes:
-            return Decision(None, "")
+            return Decision(None, None)
         return decide(self._membership_view(state))
 
     def _membership_view(self, state: ClusterState) -> LeaderView:

@@ -1,154 +1,24 @@
-"""The problems that need an operator's attention, and their wording.
+"""The problems that need an operator's attention. Each kind has its own fields and wording.
 
 cube.api.attention finds them. Every report shows them through `describe`.
 """
 
 from __future__ import annotations
 
-import enum
-from typing import Literal, assert_never
+from collections.abc import Mapping
+from typing import Any, ClassVar, Self
 
 import msgspec
+from msgspec.structs import replace
 
+from cube.model.finding_records import FindingCode, FindingRecord
+from cube.model.sessions import one_line
 from cube.model.units import plural
 
 DETAIL_CHARS_MAX = 500
 
-
-class FindingCode(enum.StrEnum):
-    """The kind of a finding, most urgent first. Each comment names the finding's subject."""
-
-    NO_QUORUM = "no_quorum"  # the node that has no contact with a leader
-    NODE_DOWN = "node_down"  # the node
-    NODE_SILENT = "node_silent"  # the node
-    FAILOVER_POSSIBLE = "failover_possible"  # the volume; `name` is set if a failover has begun
-    FAILED_OVER = "failed_over"  # the volume; `name` is its id, and `number` 1 if lossless
-    SITE_DOWN = "site_down"  # the job; `name` is the first of `number` host names
-    SITE_FAILING = "site_failing"  # the job; `name` lists the sites
-    FLOATING_ADDRESS = "floating_address"  # the address; `name` is the only node that can hold it
-    ENGINE_DOWN = "engine_down"  # the node
-    DISK_FULL = "disk_full"  # the node
-    TASKS_DOWN = "tasks_down"  # the job; no other code explains why its tasks do not serve
-    TASKS_FAILING = "tasks_failing"  # the job
-    JOB_FAILED = "job_failed"  # the job
-    ROLLOUT_FAILED = "rollout_failed"  # the job; `number` is the version
-    ROLLOUT_PAUSED = "rollout_paused"  # the job; `number` is the version
-    RUN_FAILED = "run_failed"  # the cron job; `number` is the run
-    RUN_STUCK = "run_stuck"  # the cron job; `number` is the run
-    TASKS_UNPLACED = "tasks_unplaced"  # the job
-    TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
-    TASKS_WAITING = "tasks_waiting"  # the job
-    OUT_OF_MEMORY = "out_of_memory"  # the job
-    STANDBY_BEHIND = "standby_behind"  # the volume; `number` is 1 if a database is not in sync
-    BACKUP_FAILED = "backup_failed"  # the volume
-    BACKUP_LATE = "backup_late"  # the volume
-    SITE_AT_RISK = "site_at_risk"  # as for SITE_DOWN
-    DNS_FAILED = "dns_failed"  # the zone or provider; `name` lists some of `number` host names
-    DNS_FOREIGN = "dns_foreign"  # the zone, with `name` as a command's arguments
-    CERTIFICATE = "certificate"  # the host name
-    WARNING = "warning"  # the Topic, or the `problem` of a finding that it stands in for
-    AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version
-    SITE_ON_ONE_NODE = "site_on_one_node"  # as for SITE_DOWN
-
-
-class Topic(enum.StrEnum):
-    """The subject of a warning, which is a finding that an agent has already put into words."""
-
-    LOG = "log"
-    VOTERS = "voters"
-    MASS_FAILURE = "mass_failure"
-    IMAGE_SPACE = "image_space"
-    RESTARTS = "restarts"
-    STATE_COPIES = "state_copies"
-    LOST_VOLUMES = "lost_volumes"
-    EMPTIED_VOLUMES = "emptied_volumes"
-    STANDBYS = "standbys"
-    VOLUME_BACKUPS = "volume_backups"
-    DRIVERS = "drivers"
-    NETWORK = "network"
-    PORTS = "ports"  # recorded only by release 0.3.0
-    CA_ROTATION = "ca_rotation"
-    JOIN_TOKENS = "join_tokens"
-    ENROLMENTS = "enrolments"
-    CLOCKS = "clocks"
-    RELEASES = "releases"
-    AGENTS = "agents"
-    CLUSTER_BACKUPS = "cluster_backups"
-    HISTORY = "history"
-    NOTIFICATIONS = "notifications"
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """One problem.
-
-    `name` is the task if exactly one task is affected, the job that serves a host name, or the jobs
-    that a node's failure affects. `number` counts tasks unless FindingCode says otherwise. `detail`
-    quotes the cause as it was reported.
-
-    The other fields decide when the problem is announced. `is_implied` means that a node's failure
-    explains it, and `is_expected` that planned work does; neither needs a message. `is_outage` means
-    that clients cannot use a service. `since_ms` is when it began, or 0 if the state does not say.
-    """
-
-    code: FindingCode
-    subject: str
-    name: str = ""
-    number: int = 0
-    detail: str = ""
-    is_implied: bool = False
-    is_expected: bool = False
-    is_outage: bool = False
-    since_ms: int = 0
-
-    @property
-    def problem(self) -> str:
-        """Return an id that stays the same while the problem lasts, even if its cause changes."""
-        if self.code in _TASK_VERBS or self.code is FindingCode.JOB_FAILED:
-            return f"tasks/{self.subject}"
-        if self.code is FindingCode.WARNING:
-            subject = self.subject.partition("#")[0]
-            return subject if "/" in subject else f"warning/{subject}"
-        return self.key
-
-    @property
-    def key(self) -> str:
-        """Return the id under which the state records an announcement. It must never change."""
-        version = f".v{self.number}" if self.code is FindingCode.ROLLOUT_FAILED else ""
-        if self.code is FindingCode.TASKS_DOWN:
-            version = f"#{self.number}"
-        if self.code is FindingCode.FAILED_OVER:
-            version = f".{self.name}"
-        return f"{_FAMILIES.get(self.code, self.code.value)}/{self.subject}{version}"
-
-
-_FAMILIES = {
-    FindingCode.NODE_DOWN: "node",
-    FindingCode.NODE_SILENT: "node",
-    FindingCode.TASKS_FAILING: "failing",
-    FindingCode.JOB_FAILED: "failing",
-    FindingCode.TASKS_UNPLACED: "pending",
-    FindingCode.TASKS_WAITING: "pending",
-    FindingCode.BACKUP_FAILED: "backup",
-    FindingCode.BACKUP_LATE: "backup",
-}
-_TASK_VERBS = {
-    FindingCode.TASKS_DOWN: ("is not serving", "are not serving"),
-    FindingCode.TASKS_FAILING: ("keeps failing", "keep failing"),
-    FindingCode.TASKS_UNPLACED: ("cannot be placed", "cannot be placed"),
-    FindingCode.TASKS_UNHEALTHY: ("is unhealthy", "are unhealthy"),
-    FindingCode.TASKS_WAITING: ("is waiting to start", "are waiting to start"),
-}
-_SITE_TARGETS = {
-    FindingCode.SITE_DOWN: "a node that is down",
-    FindingCode.SITE_AT_RISK: "a node that is out of service",
-    FindingCode.SITE_ON_ONE_NODE: "only one node",
-}
-_STANDBY_TEXTS = {
-    # This names no node: a failover resolves it, and "resolved: n1 is down" would then be false.
-    FindingCode.FAILOVER_POSSIBLE: ("volume {} is unavailable", "cube volume failover {}"),
-    FindingCode.FAILED_OVER: ("volume {} failed over", "cube volume ack {}"),
-    FindingCode.STANDBY_BEHIND: ("the standby of volume {} has a problem", "cube volume ls"),
-}
+_NO_REPLACEMENTS = "its tasks cannot be replaced without a quorum, and no volume can fail over"
+_KINDS: dict[FindingCode, type[Finding]] = {}
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -160,114 +30,476 @@ class Description(msgspec.Struct, frozen=True):
     page: str
 
 
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """One problem. The first field of each subclass is its subject."""
+
+    code: ClassVar[FindingCode]
+    # Maps a FindingRecord's arguments to the fields that they hold. This must never change.
+    stored: ClassVar[Mapping[str, str]] = {}
+
+    detail: str = ""  # the cause, as it was reported
+    is_implied: bool = False  # a node's failure explains it, so it needs no message
+    is_expected: bool = False  # planned work explains it, so it needs no message
+    # A worse problem hides whether this one exists. It is not shown, announced or resolved.
+    is_hidden: bool = False
+    is_outage: bool = False  # clients cannot use a service
+    since_ms: int = 0  # when it began, or 0 if the state does not say
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        if "code" in vars(cls):
+            _KINDS[cls.code] = cls
+
+    @property
+    def subject(self) -> str:
+        """Return the name of the thing that has the problem."""
+        return str(getattr(self, self.__struct_fields__[0]))
+
+    @property
+    def problem(self) -> str:
+        """Return an id that stays the same while the problem lasts, even if its cause changes."""
+        return self.record().problem
+
+    def summary(self) -> str:
+        raise NotImplementedError
+
+    def explanation(self) -> str:
+        return self.detail
+
+    def command(self) -> str:
+        return "cube status"
+
+    def page(self) -> str:
+        return "cluster"
+
+    def without_quorum(self) -> Self:
+        """Return the finding without any promise that only a leader could keep."""
+        return self
+
+    def shortened(self, chars_max: int) -> Self:
+        """Return the finding with each text that quotes others reduced to one printable line."""
+        texts = {
+            field: one_line(" ".join(getattr(self, field).split()), chars_max)
+            for field in ("detail", self.stored.get("detail", "detail"))
+        }
+        return replace(self, **texts)
+
+    def record(self) -> FindingRecord:
+        """Encode the finding for the log."""
+        values = {argument: getattr(self, field) for argument, field in self.stored.items()}
+        return FindingRecord(
+            self.code,
+            self.subject,
+            name=values.get("name", ""),
+            number=int(values.get("number", 0)),
+            detail=values.get("detail", self.detail),
+        )
+
+
+def from_record(record: FindingRecord) -> Finding:
+    """Decode a finding from the log or the state."""
+    kind = _KINDS[record.code]
+    fields = {"subject": kind.__struct_fields__[0], "detail": "detail", **kind.stored}
+    return kind(**{field: getattr(record, argument) for argument, field in fields.items()})
+
+
 def describe(finding: Finding) -> Description:
     """Put a finding into words."""
-    subject, number, detail = finding.subject, finding.number, finding.detail
-    node = f"cube node show {subject}", f"nodes/{subject}"
-    job = f"cube why {subject}", f"jobs/{subject}"
-    match finding.code:
-        case FindingCode.NO_QUORUM:
-            summary = f"no quorum, as seen from {subject}"
-            return Description(summary, detail, "cube status", "cluster")
-        case FindingCode.NODE_DOWN:
-            why = detail or "its tasks are rescheduled on other nodes, unless they use its volumes"
-            jobs = f"this takes down {finding.name}; " if finding.name else ""
-            return Description(f"{subject} is down", jobs + why, *node)
-        case FindingCode.ENGINE_DOWN:
-            jobs = f"; this affects {finding.name}" if finding.name else ""
-            return Description(f"{subject} cannot run tasks", detail + jobs, *node)
-        case FindingCode.NODE_SILENT:
-            why = detail or "if this persists, its tasks will be rescheduled on other nodes"
-            return Description(f"{subject} is not responding", why, *node)
-        case FindingCode.DISK_FULL:
-            summary = f"the disk on {subject} is nearly full"
-            return Description(summary, detail, f"cube node gc {subject}", node[1])
-        case (
-            FindingCode.TASKS_DOWN
-            | FindingCode.TASKS_FAILING
-            | FindingCode.TASKS_UNPLACED
-            | FindingCode.TASKS_UNHEALTHY
-            | FindingCode.TASKS_WAITING
-        ):
-            one, many = _TASK_VERBS[finding.code]
-            task = finding.name or f"1 task of {subject}"
-            who = f"{task} {one}" if number == 1 else f"{number} tasks of {subject} {many}"
-            if finding.code is FindingCode.TASKS_UNHEALTHY:
-                return Description(who, detail, f"cube logs {finding.name or subject}", job[1])
-            return Description(who, detail, *job)
-        case FindingCode.OUT_OF_MEMORY:
-            return Description(f"{finding.name or subject} ran out of memory", detail, *job)
-        case FindingCode.RUN_STUCK:
-            summary = f"run {number} of {subject} has not finished"
-            return Description(summary, detail, f"cube logs {subject}", job[1])
-        case FindingCode.JOB_FAILED:
-            return Description(f"{subject} failed", detail, *job)
-        case FindingCode.ROLLOUT_FAILED | FindingCode.ROLLOUT_PAUSED:
-            state = "failed" if finding.code is FindingCode.ROLLOUT_FAILED else "is paused"
-            logs = f"cube logs {subject} --version {number}"
-            return Description(f"{subject} v{number} {state}", detail, logs, job[1])
-        case FindingCode.RUN_FAILED:
-            summary = f"run {number} of {subject} failed"
-            return Description(summary, detail, f"cube logs {subject}", job[1])
-        case FindingCode.BACKUP_FAILED | FindingCode.BACKUP_LATE:
-            state = "is late" if finding.code is FindingCode.BACKUP_LATE else "failed"
-            summary = f"the backup of volume {subject} {state}"
-            return Description(summary, detail, f"cube volume backup {subject}", "volumes")
-        case FindingCode.FAILOVER_POSSIBLE | FindingCode.FAILED_OVER | FindingCode.STANDBY_BEHIND:
-            summary, command = (text.format(subject) for text in _STANDBY_TEXTS[finding.code])
-            has_begun = finding.code is FindingCode.FAILOVER_POSSIBLE and finding.name
-            if has_begun or (finding.code is FindingCode.FAILED_OVER and number):
-                command = f"cube volume history {subject}"
-            elif finding.code is FindingCode.STANDBY_BEHIND and number:
-                summary = f"the standby of the database in volume {subject} is not in sync"
-            return Description(summary, detail, command, "volumes")
-        case FindingCode.WARNING:
-            summary, _, rest = detail.partition("; ")
-            return Description(summary, rest, "cube status", "cluster")
-        case FindingCode.AWAITS_PROMOTION:
-            promote = f"cube deployment promote {subject}.v{number}"
-            return Description(f"{subject} v{number} awaits promotion", detail, promote, job[1])
-        case _:
-            return _describe_reach(finding, finding.code)
+    return Description(finding.summary(), finding.explanation(), finding.command(), finding.page())
 
 
-_ReachCode = Literal[
-    FindingCode.FLOATING_ADDRESS,
-    FindingCode.SITE_DOWN,
-    FindingCode.SITE_FAILING,
-    FindingCode.SITE_AT_RISK,
-    FindingCode.SITE_ON_ONE_NODE,
-    FindingCode.DNS_FAILED,
-    FindingCode.DNS_FOREIGN,
-    FindingCode.CERTIFICATE,
-]
+# The cluster
 
 
-def _describe_reach(finding: Finding, code: _ReachCode) -> Description:
-    """Describe a problem that can keep visitors from reaching a site."""
-    subject, number, detail = finding.subject, finding.number, finding.detail
-    match code:
-        case FindingCode.FLOATING_ADDRESS:
-            who = f"only {finding.name}" if finding.name else "no node"
-            summary = f"{who} can hold the floating address {subject}"
-            return Description(summary, detail, "cube cluster settings", "cluster")
-        case FindingCode.SITE_DOWN | FindingCode.SITE_AT_RISK | FindingCode.SITE_ON_ONE_NODE:
-            verb = f"and {plural(number - 1, 'other name')} point" if number > 1 else "points"
-            summary = f"{finding.name} {verb} to {_SITE_TARGETS[code]}"
-            return Description(summary, detail, f"cube why {subject}", f"jobs/{subject}")
-        case FindingCode.SITE_FAILING:
-            summary = f"all requests for {finding.name} fail"
-            return Description(summary, detail, f"cube logs {subject}", f"jobs/{subject}")
-        case FindingCode.DNS_FAILED:
-            summary = f"the DNS records of {finding.name} cannot be updated"
-            return Description(summary, detail, "cube dns ls", "cluster")
-        case FindingCode.DNS_FOREIGN:
-            verb = "have" if number > 1 else "has"
-            summary = f"{detail} {verb} DNS records that Cube does not manage"
-            why = "they will not change when a node fails"
-            return Description(summary, why, f"cube dns take-over {finding.name}", "cluster")
-        case FindingCode.CERTIFICATE:
-            summary = f"cannot get a new certificate for {subject}"
-            return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")
-        case _:
-            assert_never(code)
+class NoQuorum(Finding, frozen=True):
+    code = FindingCode.NO_QUORUM
+    seen_from: str
+
+    def summary(self) -> str:
+        return f"no quorum, as seen from {self.seen_from}"
+
+
+class ClusterWarning(Finding, frozen=True):
+    code = FindingCode.WARNING
+    # Release 0.4.0 takes the headline from the record's `detail`.
+    stored = {"detail": "headline", "name": "detail", "number": "count"}
+    topic: str
+    headline: str
+    count: int = 0  # the warnings that the topic has
+
+    def summary(self) -> str:
+        return self.headline
+
+
+# Nodes
+
+
+class NodeFinding(Finding, frozen=True):
+    node: str
+
+    def command(self) -> str:
+        return f"cube node show {self.node}"
+
+    def page(self) -> str:
+        return f"nodes/{self.node}"
+
+
+class NodeDown(NodeFinding, frozen=True):
+    code = FindingCode.NODE_DOWN
+    stored = {"name": "jobs"}
+    jobs: str = ""  # lists the jobs that are down as a result
+
+    def summary(self) -> str:
+        return f"{self.node} is down"
+
+    def explanation(self) -> str:
+        why = self.detail or "its tasks are rescheduled on other nodes, unless they use its volumes"
+        return f"this takes down {self.jobs}; {why}" if self.jobs else why
+
+    def without_quorum(self) -> Self:
+        return replace(self, detail=_NO_REPLACEMENTS)
+
+
+class NodeSilent(NodeFinding, frozen=True):
+    code = FindingCode.NODE_SILENT
+
+    def summary(self) -> str:
+        return f"{self.node} is not responding"
+
+    def explanation(self) -> str:
+        return self.detail or "if this persists, its tasks will be rescheduled on other nodes"
+
+    def without_quorum(self) -> Self:
+        return replace(self, detail=_NO_REPLACEMENTS)
+
+
+class EngineDown(NodeFinding, frozen=True):
+    code = FindingCode.ENGINE_DOWN
+    stored = {"name": "jobs"}
+    jobs: str = ""  # lists the affected jobs
+
+    def summary(self) -> str:
+        return f"{self.node} cannot run tasks"
+
+    def explanation(self) -> str:
+        return f"{self.detail}; this affects {self.jobs}" if self.jobs else self.detail
+
+
+class DiskFull(NodeFinding, frozen=True):
+    code = FindingCode.DISK_FULL
+
+    def summary(self) -> str:
+        return f"the disk on {self.node} is nearly full"
+
+    def command(self) -> str:
+        return f"cube node gc {self.node}"
+
+
+# Jobs
+
+
+class JobFinding(Finding, frozen=True):
+    job: str
+
+    def command(self) -> str:
+        return f"cube why {self.job}"
+
+    def page(self) -> str:
+        return f"jobs/{self.job}"
+
+
+class Shortfall(JobFinding, frozen=True):
+    """Fewer tasks are serving than were requested. The subclass gives the cause."""
+
+    verbs: ClassVar[tuple[str, str]]  # singular and plural
+    stored = {"name": "task", "number": "count"}
+    task: str  # empty unless exactly one task is affected
+    count: int
+
+    def summary(self) -> str:
+        if self.count != 1:
+            return f"{self.count} tasks of {self.job} {self.verbs[1]}"
+        task = self.task or f"1 task of {self.job}"
+        return f"{task} {self.verbs[0]}"
+
+
+class TasksDown(Shortfall, frozen=True):
+    code = FindingCode.TASKS_DOWN
+    verbs = ("is not serving", "are not serving")
+
+
+class TasksFailing(Shortfall, frozen=True):
+    code = FindingCode.TASKS_FAILING
+    verbs = ("keeps failing", "keep failing")
+
+
+class TasksUnplaced(Shortfall, frozen=True):
+    code = FindingCode.TASKS_UNPLACED
+    verbs = ("cannot be placed", "cannot be placed")
+
+
+class TasksWaiting(Shortfall, frozen=True):
+    code = FindingCode.TASKS_WAITING
+    verbs = ("is waiting to start", "are waiting to start")
+
+
+class TasksUnhealthy(Shortfall, frozen=True):
+    code = FindingCode.TASKS_UNHEALTHY
+    verbs = ("is unhealthy", "are unhealthy")
+
+    def command(self) -> str:
+        return f"cube logs {self.task or self.job}"
+
+
+class OutOfMemory(JobFinding, frozen=True):
+    code = FindingCode.OUT_OF_MEMORY
+    stored = {"name": "task"}
+    task: str  # empty unless exactly one task is affected
+
+    def summary(self) -> str:
+        return f"{self.task or self.job} ran out of memory"
+
+
+class JobFailed(JobFinding, frozen=True):
+    code = FindingCode.JOB_FAILED
+
+    def summary(self) -> str:
+        return f"{self.job} failed"
+
+
+class RolloutFinding(JobFinding, frozen=True):
+    outcome: ClassVar[str]
+    stored = {"number": "version"}
+    version: int
+
+    def summary(self) -> str:
+        return f"{self.job} v{self.version} {self.outcome}"
+
+    def command(self) -> str:
+        return f"cube logs {self.job} --version {self.version}"
+
+
+class RolloutFailed(RolloutFinding, frozen=True):
+    code = FindingCode.ROLLOUT_FAILED
+    outcome = "failed"
+
+
+class RolloutPaused(RolloutFinding, frozen=True):
+    code = FindingCode.ROLLOUT_PAUSED
+    outcome = "is paused"
+
+
+class AwaitsPromotion(RolloutFinding, frozen=True):
+    code = FindingCode.AWAITS_PROMOTION
+    outcome = "awaits promotion"
+
+    def command(self) -> str:
+        return f"cube deployment promote {self.job}.v{self.version}"
+
+
+class RunFinding(JobFinding, frozen=True):
+    outcome: ClassVar[str]
+    stored = {"number": "run"}
+    run: int
+
+    def summary(self) -> str:
+        return f"run {self.run} of {self.job} {self.outcome}"
+
+    def command(self) -> str:
+        return f"cube logs {self.job}"
+
+
+class RunFailed(RunFinding, frozen=True):
+    code = FindingCode.RUN_FAILED
+    outcome = "failed"
+
+
+class RunStuck(RunFinding, frozen=True):
+    code = FindingCode.RUN_STUCK
+    outcome = "has not finished"
+
+
+# Volumes
+
+
+class VolumeFinding(Finding, frozen=True):
+    volume: str  # NAME or NAME@NODE, as commands accept it
+
+    @property
+    def volume_name(self) -> str:
+        return self.volume.partition("@")[0]
+
+    def page(self) -> str:
+        return "volumes"
+
+
+class FailoverPossible(VolumeFinding, frozen=True):
+    code = FindingCode.FAILOVER_POSSIBLE
+    stored = {"name": "failover_id"}
+    failover_id: str  # empty until a failover has begun
+
+    def summary(self) -> str:
+        # This names no node: a failover resolves it, and "resolved: n1 is down" would be false.
+        return f"volume {self.volume} is unavailable"
+
+    def command(self) -> str:
+        return f"cube volume {'history' if self.failover_id else 'failover'} {self.volume}"
+
+    def without_quorum(self) -> Self:
+        return replace(self, is_hidden=True)
+
+
+class FailedOver(VolumeFinding, frozen=True):
+    code = FindingCode.FAILED_OVER
+    stored = {"name": "failover_id", "number": "is_lossless"}
+    failover_id: str
+    is_lossless: bool
+
+    def summary(self) -> str:
+        return f"volume {self.volume} failed over"
+
+    def command(self) -> str:
+        return f"cube volume {'history' if self.is_lossless else 'ack'} {self.volume}"
+
+
+class StandbyBehind(VolumeFinding, frozen=True):
+    code = FindingCode.STANDBY_BEHIND
+    stored = {"number": "is_out_of_sync"}
+    is_out_of_sync: bool = False
+
+    def summary(self) -> str:
+        if self.is_out_of_sync:
+            return f"the standby of the database in volume {self.volume} is not in sync"
+        return f"the standby of volume {self.volume} has a problem"
+
+    def command(self) -> str:
+        return "cube volume ls"
+
+
+class BackupFinding(VolumeFinding, frozen=True):
+    outcome: ClassVar[str]
+
+    def summary(self) -> str:
+        return f"the backup of volume {self.volume} {self.outcome}"
+
+    def command(self) -> str:
+        return f"cube volume backup {self.volume}"
+
+
+class BackupFailed(BackupFinding, frozen=True):
+    code = FindingCode.BACKUP_FAILED
+    outcome = "failed"
+
+
+class BackupLate(BackupFinding, frozen=True):
+    code = FindingCode.BACKUP_LATE
+    outcome = "is late"
+
+
+# Sites
+
+
+class SiteNameFinding(JobFinding, frozen=True):
+    """Some of a job's host names point to the wrong nodes."""
+
+    target: ClassVar[str]
+    stored = {"name": "first_host", "number": "count"}
+    first_host: str = ""
+    count: int = 0
+
+    def summary(self) -> str:
+        verb = f"and {plural(self.count - 1, 'other name')} point" if self.count > 1 else "points"
+        return f"{self.first_host} {verb} to {self.target}"
+
+
+class SiteDown(SiteNameFinding, frozen=True):
+    code = FindingCode.SITE_DOWN
+    target = "a node that is down"
+
+    def without_quorum(self) -> Self:
+        if self.is_implied:  # Cube manages the records
+            return replace(self, detail="Cube cannot change its DNS records without a quorum")
+        return self
+
+
+class SiteAtRisk(SiteNameFinding, frozen=True):
+    code = FindingCode.SITE_AT_RISK
+    target = "a node that is out of service"
+
+
+class SiteOnOneNode(SiteNameFinding, frozen=True):
+    code = FindingCode.SITE_ON_ONE_NODE
+    target = "only one node"
+
+
+class SiteFailing(JobFinding, frozen=True):
+    code = FindingCode.SITE_FAILING
+    stored = {"name": "sites"}
+    sites: str
+
+    def summary(self) -> str:
+        return f"all requests for {self.sites} fail"
+
+    def command(self) -> str:
+        return f"cube logs {self.job}"
+
+
+class CertificateFailed(Finding, frozen=True):
+    code = FindingCode.CERTIFICATE
+    stored = {"name": "job"}
+    host: str
+    job: str
+
+    def summary(self) -> str:
+        return f"cannot get a new certificate for {self.host}"
+
+    def command(self) -> str:
+        return f"cube why {self.job}"
+
+    def page(self) -> str:
+        return f"jobs/{self.job}"
+
+
+class TooFewAddressHolders(Finding, frozen=True):
+    code = FindingCode.FLOATING_ADDRESS
+    stored = {"name": "only_holder"}
+    address: str
+    only_holder: str  # empty if no node can hold the address
+
+    def summary(self) -> str:
+        who = f"only {self.only_holder}" if self.only_holder else "no node"
+        return f"{who} can hold the floating address {self.address}"
+
+    def command(self) -> str:
+        return "cube cluster settings"
+
+
+class DnsFailed(Finding, frozen=True):
+    code = FindingCode.DNS_FAILED
+    stored = {"name": "hosts"}
+    zone_or_provider: str
+    hosts: str
+
+    def summary(self) -> str:
+        return f"the DNS records of {self.hosts} cannot be updated"
+
+    def command(self) -> str:
+        return "cube dns ls"
+
+
+class DnsForeign(Finding, frozen=True):
+    code = FindingCode.DNS_FOREIGN
+    stored = {"detail": "hosts", "name": "quoted_hosts", "number": "count"}
+    zone: str
+    hosts: str
+    quoted_hosts: str  # for a shell
+    count: int
+
+    def summary(self) -> str:
+        verb = "have" if self.count > 1 else "has"
+        return f"{self.hosts} {verb} DNS records that Cube does not manage"
+
+    def explanation(self) -> str:
+        return "they will not change when a node fails"
+
+    def command(self) -> str:
+        return f"cube dns take-over {self.quoted_hosts}"

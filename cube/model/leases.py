@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster_warnings import WarningText
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec
 from cube.model.task import Task
@@ -44,20 +45,21 @@ def stopped_within_ms(group: GroupSpec) -> int:
     return lease_ms + lease_ms * CLOCK_DRIFT_PER_MILLE // 1000 + LATENESS_MS
 
 
-def leaderless_warning(state: ClusterState, node_id: NodeId) -> str:
-    """Return what a node without a leader does to its leased tasks, or "" if it has none."""
+def leaderless_warning(state: ClusterState, node_id: NodeId) -> WarningText | None:
+    """Return what a node without a leader does to its leased tasks, or None if it has none."""
     leased = [
         (task.name, group.lost_after_ms)
         for task in state.tasks_of_node(node_id)
         if task.live and (group := state.group_of(task)) is not None and group.is_leased
     ]
     if not leased:
-        return ""
+        return None
     name, lost_after_ms = min(leased)
     more = f" and {len(leased) - 1} more" if len(leased) > 1 else ""
-    return (
+    return WarningText(
         f"{name}{more} will stop after {format_duration(lost_after_ms)} without a leader, when the "
-        "lease expires; the states shown here are out of date until a leader is back"
+        "lease expires",
+        "the states shown here are out of date until a leader is back",
     )
 
 

@@ -7,7 +7,8 @@ import re
 
 import msgspec
 
-from cube.model.findings import Finding
+from cube.model.cluster_warnings import WarningText
+from cube.model.finding_records import FindingRecord
 from cube.model.storage.stored_values import NOTIFY
 
 TARGET_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -62,8 +63,8 @@ class Notice(msgspec.Struct, frozen=True):
 
     number: int
     at_ms: int
-    opened: tuple[Finding, ...] = ()
-    closed: tuple[Finding, ...] = ()
+    opened: tuple[FindingRecord, ...] = ()
+    closed: tuple[FindingRecord, ...] = ()
 
 
 class NotifyTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,7 +91,7 @@ class Notifications(msgspec.Struct, frozen=True):
     """The targets by name, the announced problems by key, and the newest notices, oldest first."""
 
     targets: dict[str, NotifyTarget] = {}
-    open: dict[str, Finding] = {}
+    open: dict[str, FindingRecord] = {}
     notices: tuple[Notice, ...] = ()
 
     @property
@@ -113,10 +114,12 @@ def secret_name(target: str) -> str:
     return f"{NOTIFY}{target}"
 
 
-def failing_targets(notifications: Notifications) -> list[str]:
+def failing_targets(notifications: Notifications) -> list[WarningText]:
     """Return a warning for each target whose most recent delivery failed."""
     return [
-        f"notification target {name} is failing; {target.failure}; see cube notify ls"
+        WarningText(
+            f"notification target {name} is failing", f"{target.failure}; see cube notify ls"
+        )
         for name, target in notifications.targets.items()
         if target.is_failing
     ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 
 from cube.model.cluster import ClusterState, Job
+from cube.model.cluster_warnings import WarningText
 from cube.model.derived import once_per_change
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.operations import (
@@ -228,7 +229,7 @@ def volume_names_of(state: ClusterState, job_name: str) -> set[str]:
     return names.union(*map(volumes_of, groups))
 
 
-def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[str]:
+def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[WarningText]:
     """Return a warning for each job that has lost volumes. `volumes` is ClusterState.volumes."""
     lost: dict[tuple[str, str], set[str]] = {}
     for job_volumes in volumes.values():
@@ -236,8 +237,10 @@ def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[
             if volume.lost_with and not volume.is_retired:
                 lost.setdefault((volume.job, volume.lost_with), set()).add(volume.name)
     return [
-        f"job {job} lost {listed(sorted(names), NAMES_SHOWN_MAX)} when node {node} was removed; "
-        f"tasks that need the data cannot start; see cube why {job}"
+        WarningText(
+            f"job {job} lost {listed(sorted(names), NAMES_SHOWN_MAX)} when node {node} was removed",
+            f"tasks that need the data cannot start; see cube why {job}",
+        )
         for (job, node), names in sorted(lost.items())[:WARNINGS_MAX]
     ]
 

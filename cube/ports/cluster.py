@@ -13,6 +13,7 @@ import msgspec
 
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.commands import (
     BeginCaRotation,
     Body,
@@ -26,7 +27,6 @@ from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.forecast import ExternalImage, Forecast, Surroundings
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
-from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId, TaskId
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.network.egress import Refused
@@ -182,8 +182,8 @@ class Cluster(Protocol):
         """Return warnings for the operator about the cluster problems that this node can detect."""
         ...
 
-    def warnings_by_topic(self) -> Mapping[Topic, Sequence[str]]:
-        """Return the same warnings as warnings(), grouped by what they are about."""
+    def warnings_by_topic(self) -> Mapping[Topic, Sequence[WarningText]]:
+        """Return the warnings that become findings, grouped by what they are about."""
         ...
 
     def own_reports(self) -> tuple[TaskReport, ...]:

@@ -35,6 +35,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from cube.model.cluster import ClusterState, Node
+from cube.model.cluster_warnings import WarningText
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
 from cube.model.lifecycle import ANSWERING, BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
@@ -95,7 +96,7 @@ def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
     return sorted(found, key=lambda node: (node.name, node.id))
 
 
-def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
+def brake_warning(nodes: Mapping[NodeId, Node]) -> WarningText | None:
     """Return a warning if so many nodes failed at once that some were not declared down.
 
     The result depends only on the cluster state.
@@ -104,11 +105,12 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
     if not held:
         return None
     names = listed([node.name for node in held], NAMES_SHOWN_MAX)
-    return (
-        f"{len(held)} of {len(nodes)} nodes are not responding ({names}); more than half would go "
+    return WarningText(
+        f"{len(held)} of {len(nodes)} nodes are not responding ({names})",
+        "more than half would go "
         f"down within {format_duration(BRAKE_WINDOW_MS)}, which suggests a network or leader problem, so "
         "their tasks are not replaced until half of the nodes are back or you remove the "
-        "permanently lost ones with `cube node rm`"
+        "permanently lost ones with `cube node rm`",
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping
 import msgspec
 
 from cube.model.cluster import Node
+from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
 from cube.model.launch import STATE_FACT
 from cube.model.units import listed
@@ -94,32 +95,33 @@ def compare_digests(
     return dict.fromkeys(by_node, Verdict.SPLIT) if waited_ms >= SPLIT_AFTER_MS else {}
 
 
-def replica_warnings(nodes: Mapping[NodeId, Node]) -> list[str]:
+def replica_warnings(nodes: Mapping[NodeId, Node]) -> list[WarningText]:
     """Return warnings about divergent state, based on the nodes' STATE_FACT attributes."""
     names: dict[tuple[str, str], list[str]] = {}
     for node in nodes.values():
         verdict, _, index = node.facts.attributes.get(STATE_FACT, "").partition(" ")
         names.setdefault((verdict, index), []).append(node.name)
-    messages = (
-        _WARNING_TEMPLATES.get(verdict, "").format(
-            nodes=listed(sorted(found), NAMED_MAX), index=index
-        )
-        for (verdict, index), found in sorted(names.items())
-    )
-    return [sentence for sentence in messages if sentence]
+    warnings = []
+    for (verdict, index), affected in sorted(names.items()):
+        if template := _WARNING_TEMPLATES.get(verdict):
+            named = listed(sorted(affected), NAMED_MAX)
+            summary = template.summary.format(nodes=named, index=index)
+            warnings.append(WarningText(summary, template.detail))
+    return warnings
 
 
-_WARNING_TEMPLATES: dict[str, str] = {
-    Verdict.REPLACED: (
-        "the cluster state on {nodes} differed at log entry {index} and was replaced by the leader's; "
-        f"please report it, and keep {REPLACED_STATE_FILE} from that node's data directory"
+_WARNING_TEMPLATES: dict[str, WarningText] = {
+    Verdict.REPLACED: WarningText(
+        "the cluster state on {nodes} differed at log entry {index} and was replaced by the leader's",
+        f"please report it, and keep {REPLACED_STATE_FILE} from that node's data directory",
     ),
-    Verdict.ODD: (
-        "the cluster state on {nodes} differs from the leader's at log entry {index}, again within a day; "
-        "run the same release on all nodes, and test the memory of this host"
+    Verdict.ODD: WarningText(
+        "the cluster state on {nodes} differs from the leader's at log entry {index}, again within a day",
+        "run the same release on all nodes, and test the memory of this host",
     ),
-    Verdict.SPLIT: (
+    Verdict.SPLIT: WarningText(
         "the cluster state on {nodes} differs at log entry {index}, and no majority shows which one is "
-        "right; see docs/guides/recover-cluster.md"
+        "right",
+        "see docs/guides/recover-cluster.md",
     ),
 }

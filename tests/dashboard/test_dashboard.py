@@ -14,6 +14,7 @@ from playwright.async_api import Page, expect
 from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.autoscaling import ScaleDecision, ScaleReason
+from cube.model.cluster_warnings import WarningText
 from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
@@ -177,7 +178,7 @@ async def test_markup_in_cluster_data_is_rendered_as_text(tmp_path: Path) -> Non
     [task, *_] = [t for t in world.state.tasks.values() if t.name == "shop.web.0"]
     world.report(task, TaskState.RUNNING, health=Health.UNHEALTHY, message=MARKUP)
     async with open_dashboard(world, tmp_path) as (api, browser):
-        api.cluster.warning_messages = (MARKUP,)
+        api.cluster.warning_messages = (WarningText(MARKUP),)
         api.local_tasks.chunks = [LogChunk("stdout", f"{MARKUP}\n".encode(), START_MS)]
         for path in ("", "jobs/shop", "tasks/shop.web.0", "nodes/off-1", "events", "cluster"):
             page = await browser.open(f"http://{api.address}/ui/{path}")

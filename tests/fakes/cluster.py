@@ -16,12 +16,12 @@ from cube.manager.forecast import forecast, forecast_job
 from cube.model import commands as c
 from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.forecast import ExternalImage, Forecast, Surroundings
 from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
-from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId, TaskId
 from cube.model.launch import END_OF_PAST, LogChunk, TaskStats
 from cube.model.lifecycle import NodeStatus
@@ -101,7 +101,7 @@ class FakeCluster:
         # names of the voters, or None if every node is a voter
         self.voters: tuple[str, ...] | None = None
         self.votes_removed: list[NodeId] = []
-        self.warning_messages: tuple[str, ...] = ()  # the messages that warnings() returns
+        self.warning_messages: tuple[WarningText, ...] = ()  # the messages that warnings() returns
         # the crashing agent components that this node reports (MemberStats.failing)
         self.failing = ""
         self.reports: tuple[c.TaskReport, ...] = ()  # the result of own_reports()
@@ -185,9 +185,9 @@ class FakeCluster:
         self.votes_removed.append(node_id)
 
     def warnings(self) -> tuple[str, ...]:
-        return self.warning_messages
+        return tuple(map(str, self.warning_messages))
 
-    def warnings_by_topic(self) -> dict[Topic, tuple[str, ...]]:
+    def warnings_by_topic(self) -> dict[Topic, tuple[WarningText, ...]]:
         return {Topic.AGENTS: self.warning_messages}
 
     def own_reports(self) -> tuple[c.TaskReport, ...]:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model import dns
-from cube.model.findings import Finding, FindingCode
+from cube.model.finding_records import FindingCode, FindingRecord
 from cube.model.network.lookups import Destination, Lookup
 from cube.model.notifications import SendError, SendFailure
 
@@ -26,7 +26,7 @@ def dns_bodies() -> st.SearchStrategy[c.Body]:
 def notify_bodies() -> st.SearchStrategy[c.Body]:
     names = st.sampled_from(["ops", "mail", "No"])
     url = c.OwnSecret("notify/ops", bytes(60), 10, bytes(32))
-    found = st.builds(Finding, st.sampled_from(FindingCode), st.just("n1"))
+    found = st.builds(FindingRecord, st.sampled_from(FindingCode), st.just("n1"))
     failures = st.none() | st.builds(SendFailure, st.sampled_from(SendError))
     return st.one_of(
         st.builds(c.AddNotifyTarget, names, st.just(url), st.just("json"), st.booleans()),

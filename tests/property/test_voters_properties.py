@@ -172,7 +172,7 @@ def test_voter_count_reaches_its_target_when_enough_nodes_are_alive(
     if len(live) >= wanted:
         assert len(world.voters) == wanted
         assert world.voters <= live
-        assert wanted == 1 or world.decide().why == ""
+        assert wanted == 1 or world.decide().why is None
     else:
         assert len(world.voters) <= max(wanted, len(live) + 1, 3)
 

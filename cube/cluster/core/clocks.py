@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from cube.model.cluster import TIME_OFF_MS
+from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 from cube.scheduler.liveness import stretch_for
@@ -109,8 +110,8 @@ def is_off(off_ms: int) -> bool:
     return abs(off_ms) > TIME_OFF_MS
 
 
-def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
-    """Return a warning that names the nodes with wrong clocks, or "" if all clocks agree."""
+def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> WarningText | None:
+    """Return a warning that names the nodes with wrong clocks, or None if all clocks agree."""
     offsets = sorted((name, off_ms) for name, off_ms in off_by_name if is_off(off_ms))
     parts = [
         f"{name} is {format_duration(_rounded(abs(off_ms)))} {'ahead' if off_ms > 0 else 'behind'}"
@@ -119,8 +120,10 @@ def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
     if len(offsets) > NAMED_MAX:
         parts.append(f"and {len(offsets) - NAMED_MAX} more")
     if not parts:
-        return ""
-    return f"clocks differ: {', '.join(parts)}; synchronize them, for example with chrony"
+        return None
+    return WarningText(
+        f"clocks differ: {', '.join(parts)}", "synchronize them, for example with chrony"
+    )
 
 
 def _rounded(off_ms: int) -> int:

@@ -36,6 +36,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cube.model.cluster_warnings import WarningText
 from cube.model.units import format_duration
 
 # Voters respond to every heartbeat, so this timeout can be short. It is also how long a leader
@@ -49,7 +50,9 @@ LAG_ENTRIES_MAX = 100
 # maximum lag for learners, which is higher than for voters because learners report their log
 # position only once a second
 LEARNER_LAG_MAX = 1_000
-ONE_VOTER = "only one voter: the cluster cannot survive its loss; run at least three nodes"
+ONE_VOTER = WarningText(
+    "only one voter: the cluster cannot survive its loss", "run at least three nodes"
+)
 # A dead voter may be removed without a replacement if this many live voters remain.
 LIVE_KEPT_MIN = 3
 
@@ -125,11 +128,11 @@ class Decision(msgspec.Struct, frozen=True):
     """A decision about the next membership change.
 
     The change is None if no change is needed or possible. `why` is an explanation for users, and is
-    empty if the voters are healthy.
+    None if the voters are healthy.
     """
 
     step: Step | None
-    why: str
+    why: WarningText | None
 
 
 def target(registered: int, voters_max: int) -> int:
@@ -165,8 +168,8 @@ def decide(view: LeaderView) -> Decision:
     `seen.voters` must be committed, since only one change may be in progress at a time.
     """
     if not has_quorum(view, view.voters):
-        is_lost = _is_quorum_lost(view)
-        return Decision(None, "no quorum: voters cannot be added or removed" if is_lost else "")
+        why = WarningText("no quorum: voters cannot be added or removed")
+        return Decision(None, why if _is_quorum_lost(view) else None)
     wanted = target(sum(m.is_registered for m in view.members.values()), view.voters_max)
     ready = _ready_learners(view)
     step = (
@@ -177,7 +180,7 @@ def decide(view: LeaderView) -> Decision:
         or _add(view, wanted, ready)
         or _replace_resting_leader(view)
     )
-    return Decision(step, step.why if step is not None else _why_not(view, wanted))
+    return Decision(step, WarningText(step.why) if step is not None else _why_not(view, wanted))
 
 
 def may_remove(view: LeaderView, address: str) -> str | None:
@@ -339,16 +342,18 @@ def _add(view: LeaderView, wanted: int, ready: list[Member]) -> Step | None:
     return AddVoter(ready[0].address, f"{count} of {wanted} voters") if ready else None
 
 
-def _why_not(view: LeaderView, wanted: int) -> str:
+def _why_not(view: LeaderView, wanted: int) -> WarningText | None:
     silent = sorted(
         view.members[address].name or address
         for address in view.voters
         if not view.is_live(address)
     )
     if silent:
-        return f"voters not responding, and no node can replace them yet: {', '.join(silent)}"
+        return WarningText(
+            f"voters not responding, and no node can replace them yet: {', '.join(silent)}"
+        )
     if len(view.voters) < wanted:
-        return f"{len(view.voters)} of {wanted} voters; waiting for another node to catch up"
-    if wanted == 1:
-        return ONE_VOTER
-    return ""
+        return WarningText(
+            f"{len(view.voters)} of {wanted} voters", "waiting for another node to catch up"
+        )
+    return ONE_VOTER if wanted == 1 else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.commands.storage import OwnSecret
-from cube.model.findings import Finding
+from cube.model.finding_records import FindingRecord
 from cube.model.notifications import SendFailure
 
 
@@ -25,7 +25,7 @@ class RemoveNotifyTarget(msgspec.Struct, frozen=True, tag="notify_remove"):
 class RecordFindings(msgspec.Struct, frozen=True, tag="notify_findings"):
     """The leader's decision that problems have begun, and that those with the `closed` keys are over."""
 
-    opened: tuple[Finding, ...] = ()
+    opened: tuple[FindingRecord, ...] = ()
     closed: tuple[str, ...] = ()
 
 

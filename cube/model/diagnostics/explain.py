@@ -96,3 +96,10 @@ class Explanation(msgspec.Struct, frozen=True):
     suggestions: tuple[str, ...] = ()
     since_ms: int = 0
     cause: str = ""  # for tasks that cannot be placed, the part of `summary` that says why
+    is_permanent: bool = False  # nothing that a leader could do would help
+
+    @property
+    def needs_quorum(self) -> bool:
+        """Return True if this says what a leader will do next, so that a lost quorum hides it."""
+        is_pending = self.kind in (ExplanationKind.WAITING, ExplanationKind.UNPLACED)
+        return is_pending and not self.is_permanent

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import WarningText
 from cube.model.failovers import usable_copy
 from cube.model.storage.operations import SetAsideCopy, VolumeData
 from cube.model.storage.volumes import Volume
@@ -69,11 +70,11 @@ def missing_everywhere(state: ClusterState) -> list[Volume]:
     return [one for key, one in found.items() if set_of(state, *key) is None]
 
 
-def missing_data_warnings(state: ClusterState) -> list[str]:
+def missing_data_warnings(state: ClusterState) -> list[WarningText]:
     """Return a warning for each job's volume whose data is missing, or was left behind."""
     everywhere = missing_everywhere(state)
     warnings = {
-        f"{describe_missing(state, data)}; see cube why {record.job}"
+        WarningText(describe_missing(state, data), f"see cube why {record.job}")
         for data in state.storage.data.values()
         if data.missing_since_ms and data.node_id in state.nodes
         for record in (*records_named(state, data.name), *everywhere)
@@ -83,7 +84,7 @@ def missing_data_warnings(state: ClusterState) -> list[str]:
     return [*sorted(warnings), *(_describe_stray(state, one) for one in strays)][:WARNINGS_MAX]
 
 
-def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -> list[str]:
+def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -> list[WarningText]:
     """Describe the volumes that were recently emptied while in use, and where their old data is."""
     return [
         _describe_emptied(state, data)
@@ -95,7 +96,7 @@ def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -
     ][:WARNINGS_MAX]
 
 
-def _describe_emptied(state: ClusterState, data: VolumeData) -> str:
+def _describe_emptied(state: ClusterState, data: VolumeData) -> WarningText:
     earlier = [copy for copy in state.storage.set_aside if copy.name == data.name and not copy.lost]
     sources = [
         f"cube volume undo {copy.reference}@{state.name_of_node(copy.node_id)} brings back the "
@@ -109,13 +110,15 @@ def _describe_emptied(state: ClusterState, data: VolumeData) -> str:
         f"volume {data.name} on {state.name_of_node(data.node_id)} was emptied at "
         f"{format_time(data.emptied_at_ms)}, while it was in use"
     )
-    return f"{text}; if that was an accident, {', and '.join(sources)}" if sources else text
+    advice = f"if that was an accident, {', and '.join(sources)}" if sources else ""
+    return WarningText(text, advice)
 
 
-def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> str:
+def _describe_stray(state: ClusterState, copy: SetAsideCopy) -> WarningText:
     node = state.name_of_node(copy.node_id)
-    return (
+    return WarningText(
         f"a task was replaced, and the data it wrote to {copy.name} was set aside on "
-        f"{node} at {format_time(copy.at_ms)}; read it with cube volume export {copy.reference} "
-        f"PATH, or delete it with cube volume rm {copy.reference} --node {node}"
+        f"{node} at {format_time(copy.at_ms)}",
+        f"read it with cube volume export {copy.reference} "
+        f"PATH, or delete it with cube volume rm {copy.reference} --node {node}",
     )

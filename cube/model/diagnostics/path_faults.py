@@ -11,6 +11,7 @@ import msgspec
 
 from cube.model.broken_paths import answers_probes, broken_paths
 from cube.model.cluster import ClusterState, Node
+from cube.model.cluster_warnings import WarningText
 from cube.model.network.addressing import Firewall, PathReport
 from cube.model.units import listed
 
@@ -83,9 +84,9 @@ def _narrow_paths(nodes: dict[int, Node], reports: dict[int, PathReport]) -> lis
     return faults
 
 
-def path_warnings(state: ClusterState) -> list[str]:
+def path_warnings(state: ClusterState) -> list[WarningText]:
     """Return the network fault warnings for `cube status` and the dashboard."""
-    return [f"{fault.summary}; {fault.remedy}" for fault in path_faults(state)[:WARNINGS_MAX]]
+    return [WarningText(fault.summary, fault.remedy) for fault in path_faults(state)[:WARNINGS_MAX]]
 
 
 def firewalld_command(interface: str) -> str:

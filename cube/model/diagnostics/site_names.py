@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cube.model.cluster import ClusterState, Node, in_mesh, port_key
 from cube.model.dns import DnsName, Record
 from cube.model.entry_nodes import Obstacle, obstacles
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import Finding, SiteAtRisk, SiteDown, SiteNameFinding, SiteOnOneNode
 from cube.model.ids import JobId, NodeId
 from cube.model.job import Protocol
 from cube.model.network.ingress import HTTPS_PORT, INGRESS_JOB, sites_of
@@ -135,28 +135,28 @@ def _reach(
 def site_findings(state: ClusterState) -> Iterator[Finding]:
     """Yield the most serious problem with each job's site names.
 
-    The lesser kinds follow as expected findings. Nobody sees those, but they keep a problem that
-    was announced from counting as resolved when it gets worse.
+    The lesser kinds follow as hidden findings, so that a problem that gets worse is not resolved.
     """
     for job_id, sites in reaches(state).items():
-        job, is_found = state.jobs[job_id].name, False
-        for code, select, explain in _RULES:
+        job = state.jobs[job_id].name
+        is_found = False
+        for kind, select, explain in _RULES:
             if is_found:
-                yield Finding(code, job, is_expected=True)
+                yield kind(job, is_hidden=True)
             elif affected := [site for site in sites if select(state, site)]:
                 # Names whose records Cube changes must not hide those that the user has to change.
                 lasting = [site for site in affected if not site.spares]
                 named = lasting or affected
                 arrivals = {one.address: one for site in named for one in select(state, site)}
                 detail = explain([arrivals[address] for address in sorted(arrivals)])
-                found = Finding(code, job, min(site.host for site in named), len(named), detail)
-                yield found if lasting else _passing(found)
+                finding = kind(job, min(site.host for site in named), len(named), detail=detail)
+                yield finding if lasting else _passing(finding)
                 is_found = True
 
 
 def _passing(finding: Finding) -> Finding:
     """Return the finding for names that Cube manages, where only cached records are stale."""
-    if finding.code is FindingCode.SITE_DOWN:
+    if isinstance(finding, SiteDown):
         detail = "Cube points the DNS records to other nodes, which takes effect within the TTL"
         return replace(finding, detail=detail, is_implied=True)
     return replace(finding, is_expected=True)
@@ -194,10 +194,10 @@ def _named(arrivals: Sequence[Arrival]) -> str:
 
 
 _Select = Callable[[ClusterState, SiteReach], list[Arrival]]
-_RULES: tuple[tuple[FindingCode, _Select, Callable[[Sequence[Arrival]], str]], ...] = (
-    (FindingCode.SITE_DOWN, _dead, _explain_dead),
-    (FindingCode.SITE_AT_RISK, _unfit, _explain_unfit),
-    (FindingCode.SITE_ON_ONE_NODE, _lone, _explain_lone),
+_RULES: tuple[tuple[type[SiteNameFinding], _Select, Callable[[Sequence[Arrival]], str]], ...] = (
+    (SiteDown, _dead, _explain_dead),
+    (SiteAtRisk, _unfit, _explain_unfit),
+    (SiteOnOneNode, _lone, _explain_lone),
 )
 
 

@@ -7,6 +7,7 @@ import enum
 import msgspec
 
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import WarningText
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.ids import NodeId
 from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
@@ -24,9 +25,10 @@ LATE_INTERVALS = 2  # a backup is late once it is this many intervals old
 SLOW_PERCENT = 25
 SLOW_MS_MIN = 3_600_000
 FAILURES_SHOWN_MAX = 3
-READ_ONLY = (
-    "backups are paused, as in any restored cluster; once no other cluster uses the repository, "
-    "take it over with cube cluster settings volume_backups=on"
+READ_ONLY = WarningText(
+    "backups are paused, as in any restored cluster",
+    "once no other cluster uses the repository, "
+    "take it over with cube cluster settings volume_backups=on",
 )
 
 _STAGES = {
@@ -122,7 +124,7 @@ def is_repository_exposed(state: ClusterState) -> bool:
     return safe is not None and state.settings.volumes.repository_id not in safe
 
 
-def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
+def backup_warnings(state: ClusterState, now_ms: int) -> list[WarningText]:
     """Return a bounded number of warnings about volume backups."""
     volumes = watched_volumes(state, now_ms)
     missing, late, failing = (
@@ -134,25 +136,31 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
             "run cube cluster settings volume_repository=ADDRESS, or set the volume's backup to "
             '"off" (under x-cube in a compose file)'
         )
-        return [f"{_subject(missing)} not backed up; {hint}"] if missing else []
+        return [WarningText(f"{_subject(missing)} not backed up", hint)] if missing else []
     warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
     if others := failing[FAILURES_SHOWN_MAX:]:
-        warnings.append(f"{_subject(others)} also failing to back up; see cube volume ls")
+        warnings.append(
+            WarningText(f"{_subject(others)} also failing to back up", "see cube volume ls")
+        )
     if slow := [volume for volume in (*missing, *late) if volume.running_ms]:
         slowest = max(slow, key=lambda volume: volume.running_ms)
         warnings.append(
-            f"{_subject(slow)} still being backed up after {format_duration(slowest.running_ms)}; "
-            f"to stop the backup, run cube volume cancel {slowest.data.name}"
+            WarningText(
+                f"{_subject(slow)} still being backed up after {format_duration(slowest.running_ms)}",
+                f"to stop the backup, run cube volume cancel {slowest.data.name}",
+            )
         )
         missing, late = ([one for one in some if not one.running_ms] for some in (missing, late))
     if missing:
         hint = f"run cube volume backup {missing[0].data.name}"
-        warnings.append(f"{_subject(missing)} still without a backup; {hint}")
+        warnings.append(WarningText(f"{_subject(missing)} still without a backup", hint))
     if late:
         oldest_ms = min(volume.data.backup.at_ms for volume in late if volume.data.backup)
         age = format_duration(now_ms - oldest_ms)
         warnings.append(
-            f"{_subject(late)} overdue for a backup (none for {age}); see cube volume ls"
+            WarningText(
+                f"{_subject(late)} overdue for a backup (none for {age})", "see cube volume ls"
+            )
         )
     return warnings + repository_warnings(state)
 
@@ -164,7 +172,7 @@ def _subject(volumes: list[WatchedVolume]) -> str:
     return f"volumes {listed(names, NAMES_SHOWN_MAX)} are"
 
 
-def _failure(volume: WatchedVolume, now_ms: int) -> str:
+def _failure(volume: WatchedVolume, now_ms: int) -> WarningText:
     data = volume.data
     failure = describe_backup_failure(data, volume.node)
     assert failure is not None
@@ -174,30 +182,36 @@ def _failure(volume: WatchedVolume, now_ms: int) -> str:
     last = "it has no backup"
     if data.backup is not None:
         last = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
-    return (
-        f"the backup of volume {data.name} on {volume.node} failed: {failure.why}; {last}; {hint}"
+    return WarningText(
+        f"the backup of volume {data.name} on {volume.node} failed: {failure.why}",
+        f"{last}; {hint}",
     )
 
 
-def repository_warnings(state: ClusterState) -> list[str]:
+def repository_warnings(state: ClusterState) -> list[WarningText]:
     """Return the warnings that concern the backup repository as a whole."""
     warnings = [READ_ONLY] if state.settings.volumes.is_read_only else []
     if is_repository_exposed(state):
         warnings.append(
-            "the cluster's state, keys and images are not backed up, because an attacker may be able to "
-            f"read the repository; set new values with cube secret set {PASSWORD_SECRET} and "
-            f"cube secret set {CREDENTIALS_SECRET}, then run "
-            "cube cluster settings volume_repository=NEW_ADDRESS with an address that is still empty"
+            WarningText(
+                "the cluster's state, keys and images are not backed up, because an attacker may "
+                "be able to read the repository",
+                f"set new values with cube secret set {PASSWORD_SECRET} and "
+                f"cube secret set {CREDENTIALS_SECRET}, then run "
+                "cube cluster settings volume_repository=NEW_ADDRESS with an address that is still empty",
+            )
         )
     check = state.storage.check
     if check is not None and check.failure is not None:
         why = describe_failure(check.failure, OperationKind.RESTORE, check.volume, "the node").why
         is_trial = check.stage is CheckStage.RESTORE and check.volume
         of_volume = f" of volume {check.volume}" if is_trial else ""
-        warnings.append(f"{_STAGES[check.stage]}{of_volume} failed: {why}")
+        warnings.append(WarningText(f"{_STAGES[check.stage]}{of_volume} failed: {why}"))
     if state.settings.volumes.is_password_unsaved:
         warnings.append(
-            f"the generated backup password ({PASSWORD_SECRET}) may exist only in this "
-            "cluster; save a copy elsewhere, then run cube cluster settings volume_password_saved=on"
+            WarningText(
+                f"the generated backup password ({PASSWORD_SECRET}) may exist only in this cluster",
+                "save a copy elsewhere, then run cube cluster settings volume_password_saved=on",
+            )
         )
     return warnings

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from cube.model.cluster_warnings import WarningText
 from cube.model.ids import NodeId
 from cube.model.prose import Prose
 
@@ -74,22 +75,27 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
         return ""
 
 
-def endless_token_warnings(tokens: Iterable[JoinTokenRecord]) -> list[str]:
+def endless_token_warnings(tokens: Iterable[JoinTokenRecord]) -> list[WarningText]:
     """Return a warning for each token that admits nodes for ever."""
     return [
-        f"join token {token.id} never expires; anyone who has it can obtain the cluster's keys, so "
-        f"remove it when you no longer need it: cube cluster join-token rm {token.id}"
+        WarningText(
+            f"join token {token.id} never expires",
+            "anyone who has it can obtain the cluster's keys, so "
+            f"remove it when you no longer need it: cube cluster join-token rm {token.id}",
+        )
         for token in tokens
         if token.expires_at_ms is None and not token.is_used_up
     ]
 
 
-def enrolment_warnings(tokens: Iterable[JoinTokenRecord], now_ms: int) -> list[str]:
+def enrolment_warnings(tokens: Iterable[JoinTokenRecord], now_ms: int) -> list[WarningText]:
     """Return a warning for each token with which someone took the keys, and added no node."""
     return [
-        f"a host obtained the cluster's keys with join token {token.id}, but no node joined; if "
-        f"it was yours, run cube cluster join-token rm {token.id}; otherwise, run cube cluster "
-        "rotate-ca --revoke-tokens"
+        WarningText(
+            f"a host obtained the cluster's keys with join token {token.id}, but no node joined",
+            f"if it was yours, run cube cluster join-token rm {token.id}; otherwise, run cube cluster "
+            "rotate-ca --revoke-tokens",
+        )
         for token in tokens
         if any(now_ms - one.at_ms >= ARRIVAL_MS for one in token.awaited)
     ]

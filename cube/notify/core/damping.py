@@ -9,10 +9,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cube.model.commands import RecordFindings
-from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, describe
+from cube.model.finding_records import FindingCode, FindingRecord
+from cube.model.findings import (
+    DETAIL_CHARS_MAX,
+    CertificateFailed,
+    ClusterWarning,
+    EngineDown,
+    Finding,
+    JobFinding,
+    NodeDown,
+    NodeSilent,
+    Shortfall,
+    TasksDown,
+    VolumeFinding,
+    from_record,
+)
 from cube.model.levels import LEVEL, SINCE
 from cube.model.notifications import CHANGES_MAX, OPEN_MAX, Notice, Notifications
 from cube.model.security.apps import NameKind
@@ -100,7 +114,7 @@ class Damper:
     def step(
         self,
         known: Notifications,
-        found: Sequence[Finding],
+        findings: Sequence[Finding],
         now_ms: int,
         monotonic_ms: int,
         owners: Mapping[str, str],
@@ -111,53 +125,60 @@ class Damper:
         `now_ms` is cluster time, `owners` maps names to their applications, and `level` is the
         cluster's feature level.
         """
-        problems = {finding.problem for finding in found}
-        # A standby is not examined while its volume's node is gone, so it may still be behind.
-        unexamined = {
-            Finding(FindingCode.STANDBY_BEHIND, one.subject).problem
-            for one in found
-            if one.code is FindingCode.FAILOVER_POSSIBLE
-        }
-        absent = self._absent_since_ms = {
-            key: self._absent_since_ms.get(key, monotonic_ms)
-            for key, one in known.open.items()
-            if one.problem not in problems and one.problem not in unexamined
-        }
-        closed = [
-            key
-            for key, since_ms in absent.items()
-            if monotonic_ms - since_ms
-            >= clear_after_ms(known.open[key].problem, known.notices, now_ms)
-        ][:CHANGES_MAX]
-        news = _news(found, list(known.open.values()))
-        present = self._present_since_ms = {
-            one.problem: self._present_since_ms.get(one.problem, monotonic_ms) for one in news
-        }
-        self._once_implied &= problems
-        self._once_implied |= {one.problem for one in found if one.is_implied}
-
-        def age_ms(one: Finding) -> int:
-            is_dated = one.since_ms and one.problem not in self._once_implied
-            return max(
-                monotonic_ms - present[one.problem], now_ms - one.since_ms if is_dated else 0
-            )
-
-        due = [
-            one
-            for one in news
-            if not (one.is_implied or one.is_expected) and age_ms(one) >= _delay_ms(one)
-        ]
+        announced = [from_record(record) for record in known.open.values()]
+        closed = self._resolved(known, findings, now_ms, monotonic_ms)[:CHANGES_MAX]
+        due = self._due(announced, findings, now_ms, monotonic_ms)
         room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
-        opened = _admitted(due, known.open.values(), room, owners)
+        opened = _admitted(due, announced, room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
-        is_urgent = any(one.is_outage or one.code in URGENT_CODES for one in opened)
+        is_urgent = any(finding.is_outage or finding.code in URGENT_CODES for finding in opened)
         is_all_clear = not opened and len(closed) == len(known.open)
         if not (opened or closed) or (recent >= BURST_NOTICES and not (is_urgent or is_all_clear)):
             return None
-        return RecordFindings(tuple(_recorded(one, level) for one in opened), tuple(closed))
+        return RecordFindings(tuple(_recorded(finding, level) for finding in opened), tuple(closed))
+
+    def _resolved(
+        self, known: Notifications, findings: Sequence[Finding], now_ms: int, monotonic_ms: int
+    ) -> list[str]:
+        """Return the keys of the announced problems that have been absent for long enough."""
+        problems = {finding.problem for finding in findings}
+        self._absent_since_ms = {
+            key: self._absent_since_ms.get(key, monotonic_ms)
+            for key, record in known.open.items()
+            if record.problem not in problems
+        }
+        return [
+            key
+            for key, since_ms in self._absent_since_ms.items()
+            if monotonic_ms - since_ms
+            >= clear_after_ms(known.open[key].problem, known.notices, now_ms)
+        ]
+
+    def _due(
+        self,
+        announced: Sequence[Finding],
+        findings: Sequence[Finding],
+        now_ms: int,
+        monotonic_ms: int,
+    ) -> list[Finding]:
+        """Return the findings that have lasted long enough to be announced."""
+        news = _news(findings, announced)
+        self._present_since_ms = {
+            problem: self._present_since_ms.get(problem, monotonic_ms) for problem in news
+        }
+        self._once_implied &= {finding.problem for finding in findings}
+        self._once_implied |= {finding.problem for finding in findings if finding.is_implied}
+        due = []
+        for problem, finding in news.items():
+            age_ms = monotonic_ms - self._present_since_ms[problem]
+            if finding.since_ms and problem not in self._once_implied:
+                age_ms = max(age_ms, now_ms - finding.since_ms)
+            if age_ms >= _delay_ms(finding) and not (finding.is_implied or finding.is_expected):
+                due.append(finding)
+        return due
 
 
-def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Finding]:
+def _news(findings: Sequence[Finding], announced: Sequence[Finding]) -> dict[str, Finding]:
     """Return one finding for each problem that is not announced, or that has grown into an outage.
 
     An implied problem is included until a node's problem is announced. Otherwise, a node that keeps
@@ -165,25 +186,34 @@ def _news(found: Sequence[Finding], announced: Sequence[Finding]) -> list[Findin
     time counts if it lasts.
     """
     sizes: dict[str, int] = {}
-    for one in announced:
-        sizes[one.problem] = max(sizes.get(one.problem, 0), one.number)
-    has_node = any(one.problem.partition("/")[0] in ("node", "engine_down") for one in announced)
+    for finding in announced:
+        size = finding.count if isinstance(finding, Shortfall | ClusterWarning) else 0
+        sizes[finding.problem] = max(sizes.get(finding.problem, 0), size)
+    has_node = any(isinstance(finding, NodeDown | NodeSilent | EngineDown) for finding in announced)
     news: dict[str, Finding] = {}
-    for one in found:
-        is_planned = one.is_expected and not one.is_outage
-        if is_planned or one.code not in DELAYS_MS or (one.is_implied and has_node):
+    for finding in findings:
+        is_planned = finding.is_expected and not finding.is_outage
+        is_explained = finding.is_implied and has_node
+        if finding.is_hidden or is_planned or is_explained or finding.code not in DELAYS_MS:
             continue
-        if (first := news.get(one.problem)) is not None:
-            news[one.problem] = replace(first, detail=f"{first.detail}; {one.detail}")
-        elif one.problem not in sizes:
-            news[one.problem] = one
-        elif one.is_outage and one.number > sizes[one.problem]:
-            # The first announcement stays open, so this one needs another key.
-            if one.code is FindingCode.WARNING:
-                news[one.problem] = replace(one, subject=f"{one.subject}#{one.number}")
-            else:
-                news[one.problem] = replace(one, code=FindingCode.TASKS_DOWN)
-    return list(news.values())
+        problem = finding.problem
+        if first := news.get(problem):  # another warning with the same topic
+            parts = filter(None, (first.detail, finding.summary(), finding.detail))
+            news[problem] = replace(first, detail="; ".join(parts))
+        elif problem not in sizes:
+            news[problem] = finding
+        elif finding.is_outage and (grown := _grown(finding, sizes[problem])):
+            news[problem] = grown
+    return news
+
+
+def _grown(finding: Finding, announced_size: int) -> Finding | None:
+    """Return the finding with a new key if it has grown. The first announcement stays open."""
+    if isinstance(finding, Shortfall) and finding.count > announced_size:
+        return TasksDown(**asdict(finding))
+    if isinstance(finding, ClusterWarning) and finding.count > announced_size:
+        return replace(finding, topic=f"{finding.topic}#{finding.count}")
+    return None
 
 
 def _delay_ms(finding: Finding) -> int:
@@ -193,14 +223,11 @@ def _delay_ms(finding: Finding) -> int:
     return delay_ms
 
 
-def _recorded(finding: Finding, level: int) -> Finding:
+def _recorded(finding: Finding, level: int) -> FindingRecord:
     """Return the finding as the log holds it. A code that some node lacks becomes a warning."""
-    code, subject, detail = finding.code, finding.subject, finding.detail
-    if SINCE.get(f"FindingCode.{code.name}", 0) > level:
-        words = describe(finding)
-        code, subject = FindingCode.WARNING, f"{finding.problem}#{finding.number}"
-        detail = f"{words.summary}; {words.detail}"
-    return Finding(code, subject, finding.name, finding.number, detail[:DETAIL_CHARS_MAX])
+    if SINCE.get(f"FindingCode.{finding.code.name}", 0) > level:
+        finding = ClusterWarning(finding.problem, finding.summary(), detail=finding.explanation())
+    return finding.shortened(DETAIL_CHARS_MAX).record()
 
 
 def _admitted(
@@ -210,49 +237,31 @@ def _admitted(
 
     The cluster's own problems are chosen first, and then those of the quietest applications.
     """
-    apps = (_app_of(one, owners) for one in announced)
+    apps = (_app_of(finding, owners) for finding in announced)
     held = Counter(app for app in apps if app is not None)
-    candidates = [(one.key, _app_of(one, owners)) for one in due]
-    candidates.sort(key=lambda one: -1 if one[1] is None else held[one[1]])
-    keys: set[str] = set()
-    for key, app in candidates:
-        if len(keys) >= room:
+    candidates = [(finding.problem, _app_of(finding, owners)) for finding in due]
+    candidates.sort(key=lambda pair: -1 if pair[1] is None else held[pair[1]])
+    chosen: set[str] = set()
+    for problem, app in candidates:
+        if len(chosen) >= room:
             break
         if app is not None:
             if held.total() >= JOBS_OPEN_MAX or (app and held[app] >= APP_OPEN_MAX):
                 continue
             held[app] += 1
-        keys.add(key)
-    return [one for one in due if one.key in keys]
+        chosen.add(problem)
+    return [finding for finding in due if finding.problem in chosen]
 
 
 def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
     """Return the application (or "") whose job has the problem, or None if no job has it."""
-    match finding.code:
-        case (
-            FindingCode.NO_QUORUM
-            | FindingCode.NODE_DOWN
-            | FindingCode.NODE_SILENT
-            | FindingCode.ENGINE_DOWN
-            | FindingCode.DISK_FULL
-            | FindingCode.DNS_FAILED
-            | FindingCode.DNS_FOREIGN
-            | FindingCode.FLOATING_ADDRESS
-        ):
-            return None
-        case FindingCode.WARNING:
-            kind, _, subject = finding.problem.partition("/")
-            is_of_job = kind not in (FindingCode.WARNING, FindingCode.ENGINE_DOWN)
-            return owners.get(NameKind.JOB.of(subject), "") if is_of_job else None
-        case (
-            FindingCode.BACKUP_FAILED
-            | FindingCode.BACKUP_LATE
-            | FindingCode.STANDBY_BEHIND
-            | FindingCode.FAILOVER_POSSIBLE
-            | FindingCode.FAILED_OVER
-        ):
-            return owners.get(NameKind.VOLUME.of(finding.subject.partition("@")[0]), "")
-        case FindingCode.CERTIFICATE:
-            return owners.get(NameKind.JOB.of(finding.name), "")
+    match finding:
+        case JobFinding() | CertificateFailed():
+            return owners.get(NameKind.JOB.of(finding.job), "")
+        case VolumeFinding():
+            return owners.get(NameKind.VOLUME.of(finding.volume_name), "")
+        case ClusterWarning():  # which may stand in for a job's finding; see _recorded
+            code, _, job = finding.problem.partition("/")
+            return None if code == FindingCode.WARNING else owners.get(NameKind.JOB.of(job), "")
         case _:
-            return owners.get(NameKind.JOB.of(finding.subject), "")
+            return None

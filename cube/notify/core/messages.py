@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from cube.model.findings import Finding, describe
+from cube.model.findings import Finding, describe, from_record
 from cube.model.notifications import Notice
 from cube.model.units import format_time
 from cube.ports.notify import Message
@@ -20,15 +20,15 @@ _MARKUP = re.compile(r"@(?!sha256:)|<(?=[!@#]|\w+:)|\](?=\s*\()")
 def compose(cluster: str, notices: Sequence[Notice]) -> Message:
     """Return one message for the notices, which must be in order and not all empty."""
     items = [
-        (finding, is_over, notice.at_ms)
+        (from_record(record), is_over, notice.at_ms)
         for notice in notices
-        for findings, is_over in ((notice.opened, False), (notice.closed, True))
-        for finding in findings
+        for records, is_over in ((notice.opened, False), (notice.closed, True))
+        for record in records
     ]
     paragraphs = [_paragraph(*item) for item in items[:ITEMS_MAX]]
     if len(items) > ITEMS_MAX:
         paragraphs.append(f"and {len(items) - ITEMS_MAX} more; see cube status")
-    latest = {finding.key: (finding, is_over) for finding, is_over, _ in items}
+    latest = {finding.record().key: (finding, is_over) for finding, is_over, _ in items}
     first, is_over = min(latest.values(), key=lambda item: item[1])
     more = f" (and {len(latest) - 1} more)" if len(latest) > 1 else ""
     title = f"[{cluster}] {_headline(first, is_over)[:TITLE_CHARS_MAX]}{more}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import Finding, NoQuorum
 from cube.model.ids import NodeId
 from cube.model.notifications import NO_NOTIFICATIONS, NOTICES_MAX, Notice, Notifications
 from cube.model.units import listed
@@ -57,7 +57,7 @@ def lost_quorum(
     away = [node for node in nodes.values() if is_restarting(node, now_ms)]
     is_planned = bool(away) and set(voters) <= {node.facts.member for node in away}
     detail = "; ".join(str(part) for part in parts if part)
-    return Finding(FindingCode.NO_QUORUM, own_name, detail=detail, is_expected=is_planned)
+    return NoQuorum(own_name, detail=detail, is_expected=is_planned)
 
 
 def is_reporter(state: ClusterState, own_id: NodeId, members: Sequence[MemberView]) -> bool:

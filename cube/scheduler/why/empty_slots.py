@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import assert_never
 
+import msgspec
+
 from cube.model.cluster import Node
 from cube.model.deployment import deployment_id
 from cube.model.diagnostics.explain import (
@@ -292,7 +294,8 @@ def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
     )
     summary = f"{task_count(slots)} cannot start: {detail}"
     reasons = [Reason(WaitCause.VOLUME_LOST, detail)]
-    return view.make(slots, ExplanationKind.UNPLACED, summary, reasons=reasons, hints=hints)
+    unplaced = view.make(slots, ExplanationKind.UNPLACED, summary, reasons=reasons, hints=hints)
+    return msgspec.structs.replace(unplaced, is_permanent=True)
 
 
 def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
@@ -378,7 +381,7 @@ def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
             [task.slot for task in tasks],
             ExplanationKind.WAITING,
             f"{task_count(tasks)} on nodes that are not responding ({names}), not replaced yet",
-            reasons=[Reason("brake", brake)],
+            reasons=[Reason("brake", str(brake))],
             since_ms=min(held[task.node_id].status_at_ms for task in tasks),
         )
 

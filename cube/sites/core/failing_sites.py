@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 
 from cube.model.cluster import ClusterState
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import Finding, SiteFailing
 from cube.model.ids import JobId
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import INGRESS_JOB
@@ -130,7 +130,7 @@ def failing_site_findings(state: ClusterState) -> Iterator[Finding]:
         nodes = listed(sorted({node_name for node_name, _ in failing}), NAMES_SHOWN_MAX)
         status = min(report.status for _, report in failing)
         why = f"visitors get status {status} from the proxy on {nodes}, although {name} is running"
-        yield Finding(FindingCode.SITE_FAILING, name, sites, detail=why, is_outage=True)
+        yield SiteFailing(name, sites, detail=why, is_outage=True)
 
 
 def _reports_in(state: ClusterState) -> Iterator[tuple[str, SiteReport]]:

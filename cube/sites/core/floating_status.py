@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.findings import Finding, FindingCode
+from cube.model.findings import Finding, TooFewAddressHolders
 from cube.model.network.floating import AddressReport, Hindrance
 from cube.model.units import listed
 
@@ -28,10 +28,7 @@ def holder_of(state: ClusterState) -> Node | None:
 
 
 def address_findings(state: ClusterState) -> Iterator[Finding]:
-    """Yield a finding if no node, or only one, can hold the floating address.
-
-    Its `name` is that one node.
-    """
+    """Yield a finding if no node, or only one, can hold the floating address."""
     address = state.settings.ingress.address
     if not address:
         return
@@ -51,5 +48,5 @@ def address_findings(state: ClusterState) -> Iterator[Finding]:
             for report, names in hindered.items()
             if report.hindrance is not None
         )
-        name = "".join(able)
-        yield Finding(FindingCode.FLOATING_ADDRESS, address, name, detail=why, is_outage=not able)
+        only_holder = able[0] if able else ""
+        yield TooFewAddressHolders(address, only_holder, detail=why, is_outage=not able)

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from cube.model.cluster import ClusterState, Job
 from cube.model.dns import DnsError, DnsName
 from cube.model.entry_nodes import public_addresses
-from cube.model.findings import Finding, FindingCode
+from cube.model.finding_records import FindingCode
+from cube.model.findings import DnsFailed, DnsForeign, Finding
 from cube.model.job import JobSpec
 from cube.model.published_records import node_records
 from cube.model.spelling import Spelling
@@ -94,22 +95,19 @@ def record_findings(state: ClusterState) -> Iterator[Finding]:
         failure = names[name].failure
         is_own = failure is None or failure.error in _ERRORS_OF_ONE_NAME
         by_subject.setdefault(settings.zone if is_own else settings.provider, {})[name] = why
-    for subject, found in by_subject.items():
-        why = listed(list(dict.fromkeys(found.values())), 2)
-        affected = listed(list(found), NAMED_MAX)
-        yield Finding(FindingCode.DNS_FAILED, subject, affected, len(found), why)
+    for subject, causes in by_subject.items():
+        why = listed(list(dict.fromkeys(causes.values())), 2)
+        affected = listed(list(causes), NAMED_MAX)
+        yield DnsFailed(subject, affected, detail=why)
     if foreign := [name for name, one in names.items() if one.foreign and name not in problems]:
         # Records that lead elsewhere may be meant to, for example to a CDN.
         records = {record for name in foreign for record in names[name].foreign}
         is_elsewhere = records.isdisjoint(node_records(state.nodes).values())
-        shown = shlex.join(foreign[:NAMED_MAX])
-        detail = listed([f"{name}{_source(names[name])}" for name in foreign], NAMED_MAX)
-        yield Finding(
-            FindingCode.DNS_FOREIGN,
+        yield DnsForeign(
             settings.zone,
-            shown,
-            len(foreign),
-            detail,
+            hosts=listed([f"{name}{_source(names[name])}" for name in foreign], NAMED_MAX),
+            quoted_hosts=shlex.join(foreign[:NAMED_MAX]),
+            count=len(foreign),
             is_expected=is_elsewhere,
         )
 

@@ -270,7 +270,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     if missing and request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
         return f"the data of volume {missing[0]} is missing; see `cube status`"
     if request.kind is OperationKind.BACKUP:
-        return READ_ONLY if state.settings.volumes.is_read_only else ""
+        return str(READ_ONLY) if state.settings.volumes.is_read_only else ""
     if _relocates(request) and is_tied_to_node(state, volume_set):
         return f"volume {request.names[0]} is mounted by a group that runs on every node"
     # A drain waits for one-offs by itself, and would take a refusal as final.

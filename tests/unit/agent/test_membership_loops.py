@@ -456,4 +456,4 @@ def test_split_brain_warning_lists_the_live_nodes_of_a_separately_recovered_clus
     )
     warnings = lineage_warnings("a", [member])
     assert len(warnings) == is_logged
-    assert all("n2 at h:7700" in sentence for sentence in warnings)
+    assert all("n2 at h:7700" in warning.summary for warning in warnings)

@@ -125,7 +125,9 @@ def test_application_sees_only_the_records_of_its_own_sites() -> None:
     world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
     state = view_for(world.state, "shop")
     assert [one.name for one in name_views(state)] == [SHOP]
-    assert [one.detail for one in record_findings(state)] == [SHOP]
+    assert [finding.summary() for finding in record_findings(state)] == [
+        f"{SHOP} has DNS records that Cube does not manage"
+    ]
 
 
 async def test_foreign_records_are_shown_and_taken_over_after_confirmation() -> None:

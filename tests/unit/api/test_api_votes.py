@@ -8,6 +8,7 @@ import pytest
 
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model import commands as c
+from cube.model.cluster_warnings import WarningText
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -75,7 +76,7 @@ async def test_peer_can_request_a_leadership_transfer_and_query_replication_prog
 
 async def test_cluster_status_includes_warnings() -> None:
     async with served() as api:
-        api.cluster.warning_messages = ("one voter",)
+        api.cluster.warning_messages = (WarningText("one voter"),)
         status: Json = await api.get("/v1/status")  # type: ignore[assignment]
         assert status["warnings"] == ["one voter"]
         raft: Json = await api.get("/v1/raft")  # type: ignore[assignment]

@@ -15,7 +15,8 @@ from cube.api.security.app_scope import view_for
 from cube.api.slots import SlotsOfJobs
 from cube.cli.exits import USAGE
 from cube.model import commands as c
-from cube.model.findings import Finding, FindingCode, describe
+from cube.model.finding_records import FindingCode
+from cube.model.findings import Finding, describe
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import BRAKED, LEFT_BEHIND, NodeStatus
 from cube.model.security.apps import App

@@ -20,7 +20,8 @@ from cube.model import commands as c
 from cube.model.cluster import Node
 from cube.model.diagnostics.forecast import Surroundings
 from cube.model.diagnostics.volume_standbys import SEED_GRACE_MS
-from cube.model.findings import Finding, FindingCode, describe
+from cube.model.finding_records import FindingCode
+from cube.model.findings import Finding, describe
 from cube.model.job import DriverName, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done

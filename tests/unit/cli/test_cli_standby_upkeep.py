@@ -9,7 +9,7 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.diagnostics.volume_standbys import failovers_of
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.volumes import RelocateVolume
 from cube.scheduler.why.standbys import standby_warnings

@@ -199,7 +199,7 @@ def test_warning_names_the_node_that_holds_log_entries_lost_by_the_leader() -> N
 
     assert ahead_of_leader(status, at(index)) == []
     (warning,) = ahead_of_leader(status, at(index + 1))
-    assert warning.startswith("n2 has log entries that the leader has lost")
+    assert warning.summary.startswith("n2 has log entries that the leader has lost")
     # no warning is given on a follower, because a follower may simply be lagging
     follower = msgspec.structs.replace(status, role=RaftRole.VOTER)
     assert ahead_of_leader(follower, at(index + 1)) == []

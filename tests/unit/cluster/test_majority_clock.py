@@ -93,8 +93,8 @@ def test_clock_of_a_node_that_stopped_sending_heartbeats_is_ignored() -> None:
 
 
 def test_clock_warning_names_each_skewed_node_and_its_offset() -> None:
-    assert wrong_clocks([("a", 1_000), ("b", -900)]) == ""
-    text = wrong_clocks([("n2", 2 * HOUR_MS + 1), ("n1", -3_400), ("n3", 5)])
+    assert wrong_clocks([("a", 1_000), ("b", -900)]) is None
+    text = str(wrong_clocks([("n2", 2 * HOUR_MS + 1), ("n1", -3_400), ("n3", 5)]))
     assert text.startswith("clocks differ: n1 is 3s behind, n2 is 2h ahead; synchronize them")
     for off_ms, text in (
         (2 * HOUR_MS - 8, "2h"),
@@ -102,5 +102,5 @@ def test_clock_warning_names_each_skewed_node_and_its_offset() -> None:
         (59_992, "1m"),
         (3_400, "3s"),
     ):
-        assert f" is {text} " in wrong_clocks([("n1", off_ms)])
-    assert ", and 2 more;" in wrong_clocks((f"n{n}", 5_000) for n in range(7))
+        assert f" is {text} " in str(wrong_clocks([("n1", off_ms)]))
+    assert ", and 2 more;" in str(wrong_clocks((f"n{n}", 5_000) for n in range(7)))

@@ -68,21 +68,21 @@ def removed(view: LeaderView) -> str | None:
 def test_cluster_of_one_or_two_nodes_has_one_voter_and_warns_about_it() -> None:
     for view in (make_view("A"), make_view("A", "B")):
         assert decide(view).step is None
-        assert "only one voter" in decide(view).why
+        assert "only one voter" in str(decide(view).why)
 
 
 def test_two_ready_learners_are_promoted_in_join_order() -> None:
     assert added(make_view("A", "BC")) == "B"
     assert added(make_view("AB", "C")) == "C"
     assert decide(make_view("ABC", "D")) == decide(make_view("ABC"))
-    assert decide(make_view("ABC", "D")).why == ""
+    assert decide(make_view("ABC", "D")).why is None
 
 
 def test_promotion_waits_until_two_learners_have_caught_up() -> None:
     for lag in (None, LEARNER_LAG_MAX + 1):
         view = with_member(make_view("A", "BC"), "C", lag=lag)
         assert added(view) is None
-        assert "1 of 3 voters" in decide(view).why
+        assert "1 of 3 voters" in str(decide(view).why)
     assert added(with_member(make_view("A", "BC"), "C", lag=LEARNER_LAG_MAX)) == "B"
 
 
@@ -107,7 +107,7 @@ def test_replacement_for_one_of_three_voters_is_added_before_the_dead_voter_is_r
 def test_unresponsive_voter_is_not_replaced_until_its_grace_period_ends() -> None:
     view = with_member(make_view("ABc", "D"), "C", silent_ms=GRACE_MS - 1)
     assert decide(view).step is None
-    assert decide(view).why.endswith("C")
+    assert str(decide(view).why).endswith("C")
 
 
 def test_dead_voter_is_kept_when_there_is_no_replacement() -> None:
@@ -231,7 +231,7 @@ def test_requested_leadership_transfer_prefers_a_voter_that_is_fit_to_remain_the
 def test_voter_set_is_not_changed_without_a_quorum() -> None:
     view = make_view("Abc", "DE")
     assert decide(view).step is None
-    assert "no quorum" in decide(view).why
+    assert "no quorum" in str(decide(view).why)
 
 
 def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
@@ -239,9 +239,9 @@ def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
     view = with_member(
         with_member(make_view("ABC"), "B", lag=None, silent_ms=300), "C", lag=None, silent_ms=300
     )
-    assert decide(view) == Decision(None, "")
+    assert decide(view) == Decision(None, None)
     late = with_member(with_member(view, "B", silent_ms=LIVE_MS), "C", silent_ms=LIVE_MS)
-    assert "no quorum" in decide(late).why
+    assert "no quorum" in str(decide(late).why)
 
 
 def test_voter_counts_as_live_only_after_answering_the_current_leader() -> None:

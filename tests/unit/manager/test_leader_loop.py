@@ -270,7 +270,7 @@ def test_leader_warns_and_marks_no_node_down_while_most_nodes_are_unresponsive()
         assert "2 of 3" in leader.loop.brake
         # The state records that the leader has stopped marking nodes down, so followers and `cube
         # why` can report it too.
-        await until(lambda: "2 of 3" in (brake_warning(leader.feed.state.nodes) or ""))
+        await until(lambda: "2 of 3" in str(brake_warning(leader.feed.state.nodes)))
         explanations = explain(leader.feed.state, leader.clock.now_ms(), "web")
         assert [item.reasons[0].code for item in explanations if "(n2, n3)" in item.summary] == [
             "brake"

@@ -145,13 +145,13 @@ def test_number_of_voters_grows_with_the_number_of_nodes() -> None:
         await world.join("n1", "n2")
         await asyncio.sleep(5)
         assert world.voters == {"n1"}
-        assert "only one voter" in world.leader.loop.why
+        assert "only one voter" in str(world.leader.loop.why)
         assert world.members["n2"].log.status().role is RaftRole.LEARNER
         await world.join("n3", "n4")
         await until(lambda: world.voters == {"n1", "n2", "n3"})
         await asyncio.sleep(5)
         assert world.voters == {"n1", "n2", "n3"}
-        assert world.leader.loop.why == ""
+        assert world.leader.loop.why is None
         await world.join("n5")
         await until(lambda: len(world.voters) == 5)
 
@@ -337,7 +337,7 @@ def test_lagging_or_silent_learner_is_not_promoted() -> None:
         await world.join("n3")
         await asyncio.sleep(5)
         assert world.voters == {"n1"}
-        assert "waiting for another node to catch up" in world.leader.loop.why
+        assert "waiting for another node to catch up" in str(world.leader.loop.why)
         world.members["n2"].lag = 0
         await until(lambda: world.voters == {"n1", "n2", "n3"})
         await world.join("n4")

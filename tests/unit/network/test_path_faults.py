@@ -100,7 +100,7 @@ def test_narrow_paths_are_reported_once_with_their_nodes_and_the_smallest_mtu() 
     cluster = cluster_with(to_n3, to_n3, PathReport(mtus=((1, 1320),)))
     cluster.submit(job("shop", {"db": container()}))
     cluster.run("shop", "db", "n3")
-    for [text] in (path_warnings(cluster.state), why(cluster.state)):
+    for [text] in (map(str, path_warnings(cluster.state)), why(cluster.state)):
         assert "large packets are lost between n3 and n1" in text
         assert "n2" in text
         assert "MTU" in text
@@ -119,7 +119,7 @@ def test_status_and_why_commands_suggest_a_firewalld_fix_for_blocked_traffic() -
     cluster = cluster_with(PathReport(False, (3,)), PathReport(False, (3,)), blocked)
     cluster.submit(job("shop", {"db": container()}))
     cluster.run("shop", "db", "n3")
-    for [text] in (path_warnings(cluster.state), why(cluster.state)):
+    for [text] in (map(str, path_warnings(cluster.state)), why(cluster.state)):
         assert "tasks on n3 cannot resolve names or reach tasks on n1" in text
         assert "firewall-cmd --zone=trusted --add-interface=cube+" in text
 

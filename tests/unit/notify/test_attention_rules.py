@@ -9,10 +9,11 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.commands.storage import ReportVolumes, SeenVolume
 from cube.model.diagnostics.missing_data import missing_data_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
-from cube.model.findings import Topic, describe
+from cube.model.findings import describe
 from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
 from cube.model.network.certificates import CertificateStage, SiteCertificate
@@ -97,9 +98,9 @@ def test_missing_data_is_reported_as_in_cube_status_and_no_backup_is_suggested()
     (warning,) = missing_data_warnings(state)
     warnings = {Topic.LOST_VOLUMES: [warning], Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms)}
     found = findings(state, now_ms, warnings, SlotsOfJobs(), lambda s, j: explain(s, now_ms, j))
-    assert warning in [one.detail for one in found]
+    assert warning in [WarningText(finding.summary(), finding.detail) for finding in found]
     assert {describe(one).command for one in found} == {"cube why web", "cube status"}
-    assert not any("no backup" in text for text in warnings[Topic.VOLUME_BACKUPS])
+    assert not any("no backup" in str(text) for text in warnings[Topic.VOLUME_BACKUPS])
 
 
 def test_volume_without_a_backup_is_reported_after_an_hour() -> None:

@@ -8,7 +8,8 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.explain import Explanation
-from cube.model.findings import Finding, FindingCode
+from cube.model.finding_records import FindingCode, FindingRecord
+from cube.model.findings import TasksUnplaced
 from cube.model.notifications import OPEN_MAX, Notice
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.notify.core.messages import compose
@@ -32,7 +33,8 @@ def test_empty_slots_of_a_huge_job_are_counted_without_listing_them(kind: str) -
         return explained
 
     [found] = findings(world.state, world.now_ms, {}, slots, watched)
-    assert (found.code, found.name, found.number) == (FindingCode.TASKS_UNPLACED, "", 99_998)
+    assert isinstance(found, TasksUnplaced)
+    assert (found.task, found.count) == ("", 99_998)
     assert "not enough memory" in found.detail
     assert sum(len(one.slots) for one in explained) < 100
     job = world.state.job_named("shop")
@@ -75,7 +77,7 @@ async def test_application_cannot_silence_the_problems_of_other_jobs() -> None:
 def test_quoted_text_cannot_mention_people_or_disguise_a_link(
     code: FindingCode, markup: str
 ) -> None:
-    finding = Finding(code, "shop", "shop.web.0", 1, f"[a{markup} web@sha256:ab")
+    finding = FindingRecord(code, "shop", "shop.web.0", 1, f"[a{markup} web@sha256:ab")
     message = compose("prod", [Notice(1, 0, (finding,), ())])
     assert markup not in message.title + message.body
     assert "web@sha256:ab" in message.body

@@ -13,7 +13,7 @@ from cube.api.call import Call
 from cube.api.slots import SlotsOfJobs
 from cube.manager.suggestions import why
 from cube.model import commands as c
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 from cube.model.job import PortSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.notifications import Notifications
@@ -130,7 +130,7 @@ def test_problem_of_a_standby_is_not_resolved_by_the_loss_of_the_volumes_node(
     assert behind.code is FindingCode.STANDBY_BEHIND
     mark(world, "n2", status)
     found = findings(world.state, world.now_ms, {}, SlotsOfJobs(), lambda *_: [])
-    damper, known = Damper(), Notifications(open={behind.key: behind})
+    damper, known = Damper(), Notifications(open={behind.record().key: behind.record()})
     for monotonic_ms in (0, CLEAR_MS_MAX):
         changes = damper.step(known, found, world.now_ms, monotonic_ms, {})
         assert changes is None or not changes.closed

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
+from cube.model.cluster_warnings import WarningText
 from cube.model.job import SecretRef
 from cube.model.notifications import SendError, SendFailure
 from cube.model.outcome import Rejected
@@ -76,9 +77,10 @@ async def test_url_cannot_be_used_by_a_job_or_changed_as_a_secret() -> None:
 
 async def test_attention_lists_a_lost_quorum_before_warnings() -> None:
     async with served() as api:
-        api.cluster.leader, api.cluster.warning_messages = None, ("it broke; mend it",)
+        api.cluster.leader = None
+        api.cluster.warning_messages = (WarningText("a; b broke", "mend it"),)
         found: Any = await api.get("/v1/attention")
         assert [(one["key"], one["summary"]) for one in found["items"]] == [
             ("no_quorum/n1", "no quorum, as seen from n1"),
-            ("warning/agents", "it broke"),
+            ("warning/agents", "a; b broke"),
         ]

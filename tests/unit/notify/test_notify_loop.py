@@ -8,7 +8,8 @@ from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.findings import Finding, FindingCode, Topic
+from cube.model.cluster_warnings import Topic, WarningText
+from cube.model.findings import Finding, JobFailed
 from cube.model.lifecycle import NodeStatus
 from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
 from cube.model.outcome import Done
@@ -29,7 +30,7 @@ class Rig:
     def __init__(self, *targets: str) -> None:
         self.world = Cluster("n1", "n2", "n3")
         self.sender = FakeSender()
-        self.warnings: dict[Topic, list[str]] = {}
+        self.warnings: dict[Topic, list[WarningText]] = {}
         self.views = [FakeCluster(self.world, name) for name in ("n1", "n2", "n3")]
         self.loops = [NotifyLoop(view, self.find, self.sender, self) for view in self.views]
         for name in targets:
@@ -162,6 +163,6 @@ async def test_heartbeat_is_sent_every_minute_but_only_with_a_quorum() -> None:
 def test_state_keeps_a_bounded_number_of_notices_and_counts_the_lost_ones() -> None:
     rig = Rig("ops")
     for number in range(NOTICES_MAX + 3):
-        rig.world.do(c.RecordFindings((Finding(FindingCode.JOB_FAILED, f"job{number}"),)))
+        rig.world.do(c.RecordFindings((JobFailed(f"job{number}").record(),)))
     known = rig.world.state.notifications
     assert (len(known.notices), known.targets["ops"].dropped) == (NOTICES_MAX, 3)

@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from cube.model import commands as c
-from cube.model.findings import Finding, FindingCode, Topic
+from cube.model.cluster_warnings import Topic, WarningText
+from cube.model.findings import JobFailed
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -292,7 +293,7 @@ async def test_problem_that_grows_into_an_outage_is_announced_again() -> None:
 async def test_outage_is_announced_during_a_burst_of_messages() -> None:
     rig = running()
     for number in range(10):
-        rig.world.do(c.RecordFindings((Finding(FindingCode.JOB_FAILED, f"job{number}"),)))
+        rig.world.do(c.RecordFindings((JobFailed(f"job{number}").record(),)))
     await rig.wait(2)
     FAULTS["starting"](rig.world, rig.world.live("web")[0])
     await rig.wait(44)
@@ -302,16 +303,16 @@ async def test_outage_is_announced_during_a_burst_of_messages() -> None:
 async def test_last_all_clear_does_not_wait_for_the_end_of_a_burst() -> None:
     rig = running()
     for number in range(10):
-        rig.world.do(c.RecordFindings((Finding(FindingCode.JOB_FAILED, f"job{number}"),)))
+        rig.world.do(c.RecordFindings((JobFailed(f"job{number}").record(),)))
     await rig.wait(20)
     assert rig.titles()[-1].startswith("resolved: job")
 
 
 async def test_broken_network_paths_are_announced_in_time_to_follow_their_probes() -> None:
     rig = running()
-    rig.warnings[Topic.NETWORK] = ["n2 is cut off; open a port"]
+    rig.warnings[Topic.NETWORK] = [WarningText("n2 is cut off", "open a port")]
     await rig.wait(24)
-    rig.warnings[Topic.NETWORK] += ["n3 is cut off; open a port"]
+    rig.warnings[Topic.NETWORK] += [WarningText("n3 is cut off", "open a port")]
     await rig.wait(24)
     assert ["n3" in message.body for _, message in rig.sender.sent] == [False, True]
 

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import Topic, WarningText
 from cube.model.diagnostics.explain import Explanation
 from cube.model.dns import DnsError, DnsFailure, DnsName, DnsSettings, address_record
-from cube.model.findings import FindingCode, Topic
+from cube.model.finding_records import FindingCode
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -59,7 +60,7 @@ class Explaining(FakeCluster):
     def explain(self, state: ClusterState, job: str) -> list[Explanation]:
         return explain(state, state.now_ms, job)
 
-    def warnings_by_topic(self) -> dict[Topic, tuple[str, ...]]:
+    def warnings_by_topic(self) -> dict[Topic, tuple[WarningText, ...]]:
         return {**super().warnings_by_topic(), Topic.VOLUME_BACKUPS: ()}
 
 
@@ -277,7 +278,8 @@ async def test_every_kind_of_problem_is_in_every_report(code: FindingCode) -> No
     mark = "note: " if code is CODE.SITE_ON_ONE_NODE else "! "
     async with served(make(), cluster_type=Explaining) as api:
         api.cluster.leader = None if code is CODE.NO_QUORUM else "n1"
-        api.cluster.warning_messages = (text,) if code is CODE.WARNING else ()
+        if code is CODE.WARNING:
+            api.cluster.warning_messages = (WarningText("it broke", "mend it"),)
         for words in {"status", f"status {job_name}", "why", f"why {job_name}"}:
             assert any(line.startswith(text) for line in await lines(api, words, mark)), words
         listed: Any = await api.get("/v1/attention")

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from cube.api.attention import findings
 from cube.api.slots import SlotsOfJobs
+from cube.model.cluster_warnings import Topic
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
-from cube.model.findings import FindingCode, Topic
+from cube.model.finding_records import FindingCode
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,

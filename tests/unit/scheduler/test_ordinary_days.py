@@ -17,7 +17,7 @@ from cube.api.attention import findings, shown
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.deployment import Deployment, DeploymentAction, DeploymentStatus
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 from cube.model.ids import NodeId
 from cube.model.job import DriverName
 from cube.model.launch import RunState

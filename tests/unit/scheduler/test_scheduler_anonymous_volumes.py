@@ -356,7 +356,7 @@ def test_data_of_a_returning_task_is_set_aside_if_the_slot_has_carried_on() -> N
     cluster.down(home, NodeStatus.READY)
     late = write(cluster, old)
     assert (task_of(cluster), mounted(cluster), set_aside(cluster)) == (new, {}, [late["/data"]])
-    [warning] = missing_data_warnings(cluster.state)
+    [warning] = map(str, missing_data_warnings(cluster.state))
     assert f"set aside on {home}" in warning and "cube volume export" in warning
 
 

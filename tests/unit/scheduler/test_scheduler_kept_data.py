@@ -47,6 +47,14 @@ def on_node_c(spec: JobSpec) -> Cluster:
     return cluster
 
 
+def test_explanation_of_a_wait_for_a_dead_node_is_hidden_without_a_quorum() -> None:
+    cluster = on_node_c(web(1, mounts=(DATA,)))
+    cluster.down("c")
+    cluster.settle()
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert explanation.needs_quorum
+
+
 def remove_node_c(cluster: Cluster) -> Any:
     node_id = cluster.node("c")
     cluster.down("c")
@@ -63,6 +71,7 @@ def test_task_waits_for_a_lost_volume_until_it_is_recovered(mount: MountSpec, to
     assert cluster.where("web") == {}
     [explanation] = explain(cluster.state, cluster.now_ms, "web")
     assert explanation.summary == f"1 task cannot start: volume {mount.source} was lost with node c"
+    assert not explanation.needs_quorum
     assert len(lost_volume_warnings(load(dump(cluster.state)).volumes)) == 1
 
     cluster.do(RelocateVolume(mount.source, node_id, *([cluster.node(to)] if to else [])))

@@ -312,7 +312,7 @@ def test_no_node_is_marked_down_when_over_half_of_the_nodes_fail(
     assert bool(world.brakes) is braked
     if braked:
         assert f"{dead} of {nodes} nodes" in world.brakes[-1]
-        assert (brake_warning(world.nodes) or "").startswith(
+        assert str(brake_warning(world.nodes)).startswith(
             f"{dead} of {nodes} nodes are not responding"
         )
     else:

@@ -480,7 +480,7 @@ async def test_reports_count_on_the_records_following_unless_they_cannot() -> No
     assert if_n2_dies() == []
     assert "without a quorum" in if_n2_dies(keeps_quorum=False)[0]
     world.set_drain("n1")
-    assert all(one.is_expected for one in site_findings(world.state))
+    assert all(one.is_expected or one.is_hidden for one in site_findings(world.state))
     world.set_status("n1", "down")
     assert "takes effect within the TTL" in next(site_findings(world.state)).detail
     world.dns.failure = DOWN

@@ -17,7 +17,7 @@ from cube.model.cluster import NodeFacts, port_key
 from cube.model.diagnostics.site_names import site_findings
 from cube.model.dns import DnsName, DnsSettings, address_record
 from cube.model.errors import Unavailable
-from cube.model.findings import Finding, FindingCode, describe
+from cube.model.findings import NoQuorum, describe, from_record
 from cube.model.ids import NodeId
 from cube.model.job import PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
@@ -238,7 +238,7 @@ async def test_alias_of_a_name_that_cube_keeps_follows_the_nodes_only_with_a_quo
     world.mark()
     found = list(site_findings(world.state))
     assert "takes effect within the TTL" in shown(found, None)[0].detail
-    assert "without a quorum" in shown(found, Finding(FindingCode.NO_QUORUM, "n1"))[1].detail
+    assert "without a quorum" in shown(found, NoQuorum("n1"))[1].detail
 
 
 async def test_name_that_cube_keeps_does_not_hide_one_that_the_user_must_change() -> None:
@@ -365,7 +365,7 @@ async def test_problem_is_announced_once_and_is_not_resolved_by_getting_worse() 
             if due := damper.step(known, found, world.now_ms, world.now_ms, {}):
                 world.do(due)
         return [
-            prefix + describe(one).summary
+            prefix + from_record(one).summary()
             for notice in world.state.notifications.notices[before:]
             for prefix, findings in (("", notice.opened), ("resolved: ", notice.closed))
             for one in findings

@@ -97,7 +97,7 @@ def test_status_warnings_name_the_divergent_nodes() -> None:
             facts(name), attributes={STATE_FACT: state_fact} if state_fact else {}
         )
         nodes[node_facts.id] = Node(id=node_facts.id, name=name, facts=node_facts)
-    odd, split, replaced = replica_warnings(nodes)
+    odd, split, replaced = map(str, replica_warnings(nodes))
     assert "on n1, n2 differs at log entry 20" in split
     assert "on n4 differed at log entry 30 and was replaced" in replaced
     assert "on n5 differs from the leader's at log entry 40" in odd

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.cluster_warnings import WarningText
 from cube.model.events import ClusterEvent, NodeEvent
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -115,7 +116,7 @@ def test_endless_join_token_is_reported_until_it_is_used_up() -> None:
     machine.do(create(OTHER))
     machine.do(create(lifetime_ms=None))
     [warning] = endless_token_warnings(machine.state.trust.all_join_tokens())
-    assert f"cube cluster join-token rm {ID}" in warning
+    assert f"cube cluster join-token rm {ID}" in warning.detail
     machine.do(use())
     assert endless_token_warnings(machine.state.trust.all_join_tokens()) == []
 
@@ -125,7 +126,7 @@ def test_enrolment_without_a_node_is_reported_until_its_token_is_removed() -> No
     machine = Machine(state=ClusterState(level=5))
     honest = facts("n9", level=5)
 
-    def warnings() -> list[str]:
+    def warnings() -> list[WarningText]:
         return enrolment_warnings(machine.state.trust.join_tokens, machine.now_ms)
 
     machine.do(create(OTHER))
@@ -137,7 +138,7 @@ def test_enrolment_without_a_node_is_reported_until_its_token_is_removed() -> No
     machine.now_ms += 2 * HOUR_MS
     machine.do(create(OLD))  # drops the expired tokens
     [warning] = warnings()
-    assert f"with join token {ID}, but no node joined" in warning
+    assert f"with join token {ID}, but no node joined" in warning.summary
     machine.do(c.RemoveJoinToken(ID))
     assert warnings() == []
 

@@ -284,7 +284,7 @@ async def test_paused_cluster_refuses_backups_and_says_how_to_resume(shop: Shop)
     await shop.run("cluster settings volume_backups=off")
     state, far_ms = shop.world.state, shop.world.now_ms + 30 * 24 * HOUR_MS
     assert "volume_backups=on" in (await shop.run("volume backup data")).err
-    assert "volume_backups=on" in backup_warnings(state, state.now_ms)[0]
+    assert "volume_backups=on" in backup_warnings(state, state.now_ms)[0].detail
     assert next_backup(state, node_id(shop.world, "n2"), far_ms) is None
     await shop.run("cluster settings volume_backups=on")
     assert next_backup(shop.world.state, node_id(shop.world, "n2"), far_ms) is not None

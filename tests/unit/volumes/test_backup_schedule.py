@@ -152,7 +152,7 @@ def test_volume_has_no_backup_once_a_backup_has_found_the_repository_gone() -> N
     cluster = running(spec("data"))
     back_up(cluster)
     back_up(cluster, VolumeFailure(FailureCode.REPOSITORY_GONE))
-    [warning] = backup_warnings(cluster.state, cluster.now_ms)
+    [warning] = map(str, backup_warnings(cluster.state, cluster.now_ms))
     assert "no longer at its address; it has no backup" in warning
     assert "volume_repository=off" in warning
 

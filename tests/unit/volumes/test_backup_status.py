@@ -71,7 +71,9 @@ def back_up(cluster: Cluster, failure: VolumeFailure | None = None) -> None:
 
 
 def warned(cluster: Cluster, after_hours: int) -> str:
-    return "\n".join(backup_warnings(cluster.state, cluster.now_ms + after_hours * HOUR_MS))
+    return "\n".join(
+        map(str, backup_warnings(cluster.state, cluster.now_ms + after_hours * HOUR_MS))
+    )
 
 
 def why(cluster: Cluster) -> list[str]:

@@ -74,10 +74,10 @@ async def test_shutdown_waits_while_a_last_copy_can_come_and_fails_over_only_wit
 
 def test_node_without_a_leader_names_the_tasks_that_its_lease_stops() -> None:
     host = Host()
-    assert "db.g.0 will stop after 30s without a leader" in leaderless_warning(
-        host.state, host.node("a")
+    assert "db.g.0 will stop after 30s without a leader" in str(
+        leaderless_warning(host.state, host.node("a"))
     )
-    assert leaderless_warning(host.state, host.node("b")) == ""
+    assert leaderless_warning(host.state, host.node("b")) is None
 
 
 @virtual

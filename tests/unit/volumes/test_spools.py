@@ -82,11 +82,11 @@ class Spool(StandbyCluster):
         return self.found.contents >= launch.copy_of("data").expected
 
     def notes(self) -> list[str]:
-        return emptied_warnings(self.state, self.now_ms, is_suspicious=False)
+        return list(map(str, emptied_warnings(self.state, self.now_ms, is_suspicious=False)))
 
     def alarms(self) -> list[str]:
         emptied = emptied_warnings(self.state, self.now_ms, is_suspicious=True)
-        return emptied + missing_data_warnings(self.state)
+        return list(map(str, emptied + missing_data_warnings(self.state)))
 
     async def anonymous_volumes(self, _: Collection[TaskId]) -> dict[TaskId, list[AnonymousVolume]]:
         return {}

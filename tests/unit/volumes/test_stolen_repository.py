@@ -40,7 +40,7 @@ def initialise(saver: Saver, id_: str, password: bytes) -> None:
 
 
 def warned(saver: Saver) -> str:
-    return "\n".join(backup_warnings(saver.machine.state, 0))
+    return "\n".join(map(str, backup_warnings(saver.machine.state, 0)))
 
 
 @pytest.fixture

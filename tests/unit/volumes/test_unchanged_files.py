@@ -159,7 +159,7 @@ def test_write_that_was_never_reported_is_kept_and_pointed_out() -> None:
     shop.bring_back()
     assert shop.deleted_later() == []
     (warning,) = missing_data_warnings(shop.state)
-    assert "and the data it wrote to shop.www" in warning
+    assert "and the data it wrote to shop.www" in warning.summary
 
 
 def test_services_that_share_unchanged_files_move_together() -> None:

@@ -21,7 +21,7 @@ from cube.api.bodies import (
 )
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem, job_problem
-from cube.api.explanations import with_hidden_obstacles, without_promises
+from cube.api.explanations import with_hidden_obstacles
 from cube.api.handlers import images
 from cube.api.handlers.jobs import logins, platforms, tags
 from cube.api.handlers.jobs.deployments import RollBackBody
@@ -492,7 +492,7 @@ async def explain_job(call: Call) -> Reply[WhyView]:
         found = await asyncio.to_thread(with_hidden_obstacles, call, job.name, found)
     found = [*found, *logins.explain_logins(call, job.spec)]
     if not call.api.cluster.log_status().quorum:
-        found = without_promises(found)
+        found = [explanation for explanation in found if not explanation.needs_quorum]
     explanations = tuple(render.explanation_view(explanation) for explanation in found)
     explanations += tuple(await refusals(call, job))
     return call.json(

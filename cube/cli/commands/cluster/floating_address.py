@@ -6,7 +6,7 @@ import time
 
 from cube.cli.exits import CONFLICT, CommandError
 from cube.client.client import Client
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 
 TAKE_TIMEOUT_S = 20.0  # enough for the old lease to end, and for the nodes to probe the LAN
 LAST_CHANCE_S = 4.0  # once a problem is reported, which may leave one node that can hold it

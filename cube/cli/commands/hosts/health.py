@@ -10,7 +10,8 @@ from cube.cli.exits import TIMED_OUT, CommandError, clean
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
-from cube.model.findings import FindingCode, Topic
+from cube.model.cluster_warnings import Topic
+from cube.model.finding_records import FindingCode
 from cube.model.network.addressing import MeshKind
 from cube.model.units import format_duration
 from cube.model.views.cluster import RaftView

@@ -15,7 +15,7 @@ from cube.cli.output import Style, age, out, raw, table
 from cube.cli.problems import print_problems, print_with_problems
 from cube.model.autoscaling import ScaleReason
 from cube.model.diagnostics.explain import ExplanationKind
-from cube.model.findings import FindingCode
+from cube.model.finding_records import FindingCode
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ScalingView
 
