@@ -1,4 +1,8 @@
-"""The loop that announces problems and delivers messages. It runs only while there are targets."""
+"""The loop that announces problems and delivers messages. It runs only while there are targets.
+
+Notices have two sources. The leader records the cluster's in the log, and delivers them. Notices
+about a lost quorum cannot be recorded, so the node that reports it keeps and delivers its own.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +24,16 @@ from cube.notify.core.messages import compose
 from cube.notify.core.quorum import QuorumWatch, is_reporter, lost_quorum
 from cube.ports.clock import Clock
 from cube.ports.cluster import Cluster
+from cube.ports.log import LogStatus
 from cube.ports.notify import Sender
 
 TICK_S = 2.0
 # The leader rests this many times as long as a search for problems took, up to REST_MS_MAX.
-REST_FACTOR, REST_MS_MAX = 100, 10_000
+REST_FACTOR = 100
+REST_MS_MAX = 10_000
 HEARTBEAT_MS = 60_000
-RETRY_MS, RETRY_MS_MAX = 5_000, 300_000
+RETRY_MS = 5_000
+RETRY_MS_MAX = 300_000
 ACTOR = "cube"
 
 _log = logging.getLogger(__name__)
@@ -36,11 +43,16 @@ _log = logging.getLogger(__name__)
 class _Courier:
     """This node's progress with one target."""
 
-    own_through: int  # like NotifyTarget.through, for this node's notices about the quorum
-    sent_through: int = 0  # the last notice that was delivered, even if that is not recorded yet
-    failures: int = 0
-    due_ms: int = 0
+    added_at_ms: int  # tells the target from a later one with the same name
+    own_through: int  # the last of this node's own notices that was delivered or given up
+    sent_through: int = 0  # the last of the cluster's that was delivered, until that is recorded
+    failures: int = 0  # in a row
+    due_ms: int = 0  # the monotonic time of the next attempt
     task: asyncio.Task[None] | None = None
+
+    def is_ready(self, monotonic_ms: int) -> bool:
+        is_busy = self.task is not None and not self.task.done()
+        return not is_busy and monotonic_ms >= self.due_ms
 
 
 class NotifyLoop:
@@ -60,10 +72,10 @@ class NotifyLoop:
         self._clock = clock
         self._damper = Damper()
         self._search_due_ms = 0
-        self._role = (False, False)  # whether this node had a quorum, and led, at the last tick
+        self._had_quorum = False
+        self._was_leader = False
         self._quorum = QuorumWatch()
-        # keyed by name and creation time, so that a replaced target starts afresh
-        self._couriers: dict[tuple[str, int], _Courier] = {}
+        self._couriers: dict[str, _Courier] = {}  # by the target's name
 
     async def run(self) -> None:
         """Run until the last target is removed."""
@@ -74,83 +86,110 @@ class NotifyLoop:
 
     async def tick(self, group: asyncio.TaskGroup) -> None:
         """Look for problems, and start the deliveries that are due as tasks in `group`."""
-        cluster, clock = self._cluster, self._clock
-        status, state, own_id = cluster.log_status(), cluster.state(), cluster.node_id()
-        members = () if status.quorum else cluster.members()
-        lost = lost_quorum(state, own_id, status, members, clock.now_ms())
-        reports = lost is not None and is_reporter(state, own_id, members)
-        self._quorum.step(lost, clock.now_ms(), clock.monotonic_ms(), reports=reports)
-        leads = status.leads and status.quorum
-        if status.quorum and self._role != (True, leads):
+        status = self._cluster.log_status()
+        is_leader = status.leads and status.quorum
+        self._watch_quorum(status)
+        if status.quorum and (not self._had_quorum or is_leader != self._was_leader):
             # Deliveries that failed while this node was cut off must not delay the next ones.
             for courier in self._couriers.values():
                 courier.due_ms = 0
-        self._role = (status.quorum, leads)
-        if leads:
-            await self._announce(state)
+        self._had_quorum = status.quorum
+        self._was_leader = is_leader
+        if is_leader:
+            await self._announce()
         else:
-            self._damper = Damper()
-        targets = cluster.state().notifications.targets
-        keys = [(name, target.added_at_ms) for name, target in targets.items()]
-        self._couriers = {
-            key: self._couriers.get(key) or _Courier(self._quorum.known.newest) for key in keys
-        }
-        for (name, _), courier in self._couriers.items():
-            if (courier.task is None or courier.task.done()) and (
-                clock.monotonic_ms() >= courier.due_ms
-            ):
-                target = targets[name]
-                if target.is_heartbeat and leads:
-                    courier.task = group.create_task(self._beat(name, target, courier))
-                elif not target.is_heartbeat and (leads or self._quorum.known.notices):
-                    courier.task = group.create_task(self._deliver(name, courier, leads=leads))
+            self._damper = Damper()  # its timers would be stale by the time this node leads
+        self._start_deliveries(group, is_leader=is_leader)
 
-    async def _announce(self, state: ClusterState) -> None:
-        known, began_ms = state.notifications, self._clock.monotonic_ms()
-        if began_ms < self._search_due_ms or all(t.is_heartbeat for t in known.targets.values()):
+    def _watch_quorum(self, status: LogStatus) -> None:
+        """Add to this node's own notices if the quorum has been lost or regained."""
+        state = self._cluster.state()
+        own_id = self._cluster.node_id()
+        now_ms = self._clock.now_ms()
+        members = () if status.quorum else self._cluster.members()
+        lost = lost_quorum(state, own_id, status, members, now_ms)
+        reports = lost is not None and is_reporter(state, own_id, members)
+        self._quorum.step(lost, now_ms, self._clock.monotonic_ms(), reports=reports)
+
+    async def _announce(self) -> None:
+        """Record the problems that have begun or ended in the log."""
+        state = self._cluster.state()
+        known = state.notifications
+        began_ms = self._clock.monotonic_ms()
+        has_readers = any(not target.is_heartbeat for target in known.targets.values())
+        if not has_readers or began_ms < self._search_due_ms:
             return
         now_ms = max(state.now_ms, self._clock.now_ms())
-        found = self._find(state, now_ms)
-        change = self._damper.step(known, found, now_ms, began_ms, owners(state.apps), state.level)
+        findings = self._find(state, now_ms)
+        apps = owners(state.apps)
+        change = self._damper.step(known, findings, now_ms, began_ms, apps, state.level)
         took_ms = self._clock.monotonic_ms() - began_ms
         self._search_due_ms = began_ms + min(took_ms * REST_FACTOR, REST_MS_MAX)
         if change is not None:
             await self._record(change)
 
-    async def _deliver(self, name: str, courier: _Courier, *, leads: bool) -> None:
-        state, own = self._cluster.state(), self._quorum.known
+    def _start_deliveries(self, group: asyncio.TaskGroup, *, is_leader: bool) -> None:
+        targets = self._cluster.state().notifications.targets
+        self._couriers = {name: self._courier_for(name, target) for name, target in targets.items()}
+        for name, target in targets.items():
+            courier = self._couriers[name]
+            if not courier.is_ready(self._clock.monotonic_ms()):
+                continue
+            if target.is_heartbeat:
+                if is_leader:
+                    courier.task = group.create_task(self._beat(name, target, courier))
+            elif is_leader or self._quorum.known.notices:
+                courier.task = group.create_task(self._deliver(name, courier, is_leader=is_leader))
+
+    def _courier_for(self, name: str, target: NotifyTarget) -> _Courier:
+        """Return the target's courier. A new or replaced target starts afresh."""
+        courier = self._couriers.get(name)
+        if courier is not None and courier.added_at_ms == target.added_at_ms:
+            return courier
+        return _Courier(target.added_at_ms, own_through=self._quorum.known.newest)
+
+    async def _deliver(self, name: str, courier: _Courier, *, is_leader: bool) -> None:
+        """Send the target its new notices as one message, and record the result."""
+        state = self._cluster.state()
         target = state.notifications.targets.get(name)
         if target is None:
             return
-        waiting = state.notifications.waiting_for(target) if leads else []
-        through = waiting[-1].number if waiting else 0
+        own = self._quorum.known
+        waiting = state.notifications.waiting_for(target) if is_leader else []
+        last_waiting = waiting[-1].number if waiting else 0
         notices = [notice for notice in own.notices if notice.number > courier.own_through]
         notices += [notice for notice in waiting if notice.number > courier.sent_through]
         failure = None
         if notices:
             failure = await self._sender.send(name, compose(state.cluster_name, notices))
             _log_result(name, failure)
-            courier.failures = 0 if failure is None else courier.failures + 1
             if failure is None:
-                courier.sent_through = through
+                courier.failures = 0
+                courier.own_through = own.newest
+                courier.sent_through = last_waiting
             else:
+                courier.failures += 1
                 pause_ms = doubling_ms(courier.failures, RETRY_MS, RETRY_MS_MAX)
                 courier.due_ms = self._clock.monotonic_ms() + pause_ms
-            if courier.failures % ATTEMPTS_MAX == 0:
-                courier.own_through = own.newest
-        if waiting and await self._record(RecordDelivery(name, through, failure)):
+                if courier.failures % ATTEMPTS_MAX == 0:
+                    # Give them up, as the state machine does with the cluster's notices.
+                    courier.own_through = own.newest
+        if waiting and await self._record(RecordDelivery(name, last_waiting, failure)):
             courier.sent_through = 0
 
     async def _beat(self, name: str, target: NotifyTarget, courier: _Courier) -> None:
+        """Request a heartbeat's URL. The next is due a tick early, so that it is never late."""
         courier.due_ms = self._clock.monotonic_ms() + HEARTBEAT_MS - int(TICK_S * 1000)
         failure = await self._sender.ping(name)
         # Only changes are recorded, so that an idle cluster does not write to its log.
-        recorded = target.failure if target.is_failing else None
-        if failure != recorded or not (target.sent_at_ms or target.is_failing):
+        is_first = not target.sent_at_ms and not target.is_failing
+        last_failure = target.failure if target.is_failing else None
+        if is_first or failure != last_failure:
             _log_result(name, failure)
             await self._record(RecordDelivery(name, failure=failure))
 
     async def _record(self, body: Body) -> bool:
+        """Propose the command. Return False if it may not have been committed."""
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await self._cluster.propose(body, actor=ACTOR)
             return True
