@@ -32,7 +32,7 @@ from cube.agent.removal import exit_on_duplicate_identity, until_removed
 from cube.agent.runtime.diagnosis import diagnose
 from cube.agent.runtime.fatal_errors import removed
 from cube.agent.runtime.reloading import adopted
-from cube.agent.runtime.watchdog import status_line
+from cube.agent.runtime.watchdog import service_status
 from cube.agent.sites import sealing_certificates
 from cube.agent.volumes import NodeVolumes
 from cube.api.app import make_app
@@ -113,9 +113,9 @@ class Agent:
         return self._joining.join_token
 
     @property
-    def status_line(self) -> str:
-        """Return the node's status line for the host's service manager."""
-        return status_line(self.cluster, self.name)
+    def service_status(self) -> dict[str, str]:
+        """Return the node's status for the host's service manager."""
+        return service_status(self.cluster, self.name)
 
     @property
     def raft_turns(self) -> int | None:

@@ -64,7 +64,8 @@ from cube.model.findings import (
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, JobType, Overlap
 from cube.model.launch import DriverInfo
-from cube.model.lifecycle import ANSWERING, NodeStatus, TaskState
+from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.reasons import NodeReason
 from cube.model.resources import DISK_FACT, DISK_SHORT
 from cube.model.storage.operations import FailureCode
 from cube.model.task import Task
@@ -219,9 +220,11 @@ def _of_nodes(
         if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             yield NodeDown(node.name, listed(sorted(jobs), NAMED_JOBS_MAX))
         elif node.status is NodeStatus.SUSPECT:
-            why = node.status_reason if node.is_braked else ""
+            why = node.display_reason if node.is_braked else ""
             is_new = not node.is_braked and now_ms - node.status_at_ms < PROBING_MS
-            is_benign = is_new or is_restarting(node, now_ms) or node.status_reason == ANSWERING
+            is_benign = (
+                is_new or is_restarting(node, now_ms) or node.status_reason == NodeReason.ANSWERING
+            )
             yield NodeSilent(node.name, detail=why, is_expected=is_benign)
         if dead := _dead_drivers(state, node):
             tasks = state.tasks_of_node(node.id)

@@ -16,7 +16,6 @@ from aiohttp import web
 from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.parsing.tree_reader import closest_name
-from cube.model.phrases import TRY_AGAIN
 from cube.model.spelling import JOB_FILE, Spelling
 from cube.model.views.answers import ProblemError, ProblemView
 from cube.ports.blob_parts import DiskFailed
@@ -161,7 +160,8 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
         case DiskFailed():  # the error is permanent, so do not suggest a retry
             return Problem("disk_failed", _error_message(error))
         case Unavailable():
-            return Problem("unavailable", _error_message(error), hint=TRY_AGAIN)
+            hint = "wait a few seconds and try again (cube status shows the quorum)"
+            return Problem("unavailable", _error_message(error), hint=hint)
         case OutcomeUnknown():
             return Problem(
                 "outcome_unknown",

@@ -12,7 +12,6 @@ from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId, TaskId
 from cube.model.one_offs import one_off_id
-from cube.model.phrases import listing_hint
 from cube.model.task import Task
 from cube.model.units import whole_number
 
@@ -32,7 +31,7 @@ def find_job(state: ClusterState, name: str) -> Job:
     """Return the job with this name. Raise Problem if there is none."""
     job = state.job_named(name)
     if job is None:
-        hint = did_you_mean(name, state.job_names) or listing_hint("jobs")
+        hint = did_you_mean(name, state.job_names) or "cube job ls"
         raise Problem("not_found", f"there is no job {shown(name)}", hint=hint)
     return job
 
@@ -89,7 +88,7 @@ def find_node(state: ClusterState, reference: str) -> Node:
         return matches[0]
     if matches:
         raise _ambiguous(reference, sorted(f"{node.id} ({node.name})" for node in matches))
-    hint = did_you_mean(reference, state.node_names) or listing_hint("nodes")
+    hint = did_you_mean(reference, state.node_names) or "cube node ls"
     raise Problem("not_found", f"there is no node {shown(reference)}", hint=hint)
 
 
@@ -117,7 +116,7 @@ def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task |
                     return row
     if tasks:
         return tasks[-1]
-    raise Problem("not_found", f"there is no task {shown(reference)}", hint=listing_hint("tasks"))
+    raise Problem("not_found", f"there is no task {shown(reference)}", hint="cube ps --all")
 
 
 def find_placed_task(state: ClusterState, reference: str) -> Task | None:

@@ -15,22 +15,9 @@ from cube.cli.exits import (
     CommandError,
     print_error,
 )
-from cube.client.errors import (
-    CONNECTION_CLOSED,
-    NO_HTTPS,
-    RAFT,
-    SPEAKS_TLS,
-    SSH_MISSING,
-    SSH_NO_AGENT,
-    UNKNOWN_CA,
-    ApiProblem,
-    BadAnswer,
-    NoAgent,
-    StreamBroken,
-)
+from cube.client.errors import ApiProblem, BadAnswer, NoAgent, StreamBroken, Unreachable
 from cube.client.transport import PORT_DEFAULT, parse_address
 from cube.model.paths import default_data_dir
-from cube.model.phrases import TOKEN_REQUIRED, TRY_AGAIN, listing_hint
 from cube.onefile.errors import BuildError
 
 _BY_STATUS = {
@@ -47,21 +34,6 @@ _BY_STATUS = {
     501: USAGE,
     503: NO_CLUSTER,
     504: TIMED_OUT,
-}
-# Command-line equivalents of the hints in the API's error responses, which are written for HTTP
-# clients.
-_COMMANDS = {
-    listing_hint("jobs"): "cube job ls",
-    listing_hint("nodes"): "cube node ls",
-    listing_hint("tasks"): "cube ps --all",
-    listing_hint("services"): "cube service ls",
-    listing_hint("deployments"): "cube deployment ls",
-    listing_hint("secrets"): "cube secret ls",
-    listing_hint("configs"): "cube config ls",
-    listing_hint("images"): "cube image ls",
-    listing_hint("tokens"): "cube token ls",
-    listing_hint("notifications"): "cube notify ls",
-    TRY_AGAIN: "the same command in a few seconds (cube status shows the quorum)",
 }
 
 
@@ -120,8 +92,8 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
         case "unauthenticated":
             return CommandError(
                 code,
-                TOKEN_REQUIRED,
-                "" if problem.detail == TOKEN_REQUIRED else problem.detail,
+                "this cluster requires an API token",
+                problem.detail,
                 "cube login HOST    prompts for a token and saves it; or use CUBE_TOKEN or --token-file\n"
                 "cube token create  creates one, as an operator or as root on any node; if the data\n"
                 "                   directory has a revoked operator-token file, delete it first",
@@ -136,18 +108,17 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
         return CommandError(code, causes[0])
     if causes:
         return CommandError(code, f"{len(causes)} errors", "\n".join(causes))
-    hint = _COMMANDS.get(problem.hint, problem.hint)
-    return CommandError(code, problem.detail, "\n".join(problem.candidates), hint)
+    return CommandError(code, problem.detail, "\n".join(problem.candidates), problem.hint)
 
 
 def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     """Return the error for an unreachable agent, with a hint that fits the cause."""
     where = ", ".join(address for address, _ in error.causes)
     if through_ssh := [pair for pair in error.causes if parse_address(pair[0]).ssh]:
-        why = "\n".join(dict.fromkeys(cause for _, cause in error.causes))
+        why = "\n".join(dict.fromkeys(str(cause) for _, cause in error.causes))
         hint = ssh_hint(*through_ssh[0])
         return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
-    why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
+    why = "; ".join(dict.fromkeys(str(cause) for _, cause in error.causes))
     if error.unencrypted:
         why += (
             "\nwith an API token or a CA, HTTPS is required unless the address starts with http://"
@@ -156,7 +127,7 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
     return CommandError(NO_CLUSTER, f"cannot reach a Cube agent at {where}", why, hint)
 
 
-def ssh_hint(url: str, cause: str) -> str:
+def ssh_hint(url: str, cause: Unreachable | str) -> str:
     """Return the hint for a failure to reach an ssh:// address."""
     from cube.client.ssh import parse_destination
 
@@ -164,12 +135,15 @@ def ssh_hint(url: str, cause: str) -> str:
     port = f" -p {destination.port}" if destination.port else ""
     ssh = f"ssh{port} {destination.user}{'@' if destination.user else ''}{destination.host}"
     other_port = f"cube login ssh://{destination}/PORT    if the agent uses a different --http port"
-    return {
-        SSH_MISSING: "install the OpenSSH client (the package openssh-client)",
-        SSH_NO_AGENT: f"{ssh} systemctl status cube\n{other_port}",
-        NO_HTTPS: f"{other_port}; agents with --insecure cannot be reached through ssh",
-        UNKNOWN_CA: f"cube login {url}    saves the address, the CA and a token",
-    }.get(cause, f"{ssh}    tests the connection and lets you accept an unknown host key")
+    hints: dict[Unreachable | str, str] = {
+        Unreachable.SSH_MISSING: "install the OpenSSH client (the package openssh-client)",
+        Unreachable.SSH_NO_AGENT: f"{ssh} systemctl status cube\n{other_port}",
+        Unreachable.NO_HTTPS: f"{other_port}; agents with --insecure cannot be reached through ssh",
+        Unreachable.UNKNOWN_CA: f"cube login {url}    saves the address, the CA and a token",
+    }
+    return hints.get(
+        cause, f"{ssh}    tests the connection and lets you accept an unknown host key"
+    )
 
 
 def is_service_here() -> bool:
@@ -183,9 +157,9 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
         plain = ",".join(error.unencrypted).replace("https://", "http://")
         return f"cube --addr {plain} …    for agents with --insecure, such as those started by cube dev"
     causes = {cause for _, cause in error.causes}
-    if RAFT in causes:
+    if Unreachable.RAFT in causes:
         return f"{first.host}:{PORT_DEFAULT}    the default API port (set by --http)"
-    if causes & {SPEAKS_TLS, UNKNOWN_CA}:
+    if causes & {Unreachable.SPEAKS_TLS, Unreachable.UNKNOWN_CA}:
         port = "" if first.port == PORT_DEFAULT else f":{first.port}"
         login = f"cube login {first.host}{port}"
         service = (
@@ -206,6 +180,6 @@ def _hint(error: NoAgent, *, has_address: bool) -> str:
             "cube dev                      start a temporary cluster on this machine"
         )
     hint = "cube context show         shows which cluster is used, and why\n"
-    if first.port != PORT_DEFAULT and CONNECTION_CLOSED in causes:
+    if first.port != PORT_DEFAULT and Unreachable.CONNECTION_CLOSED in causes:
         return f"{hint}cube --addr {first.host}:{PORT_DEFAULT} …   the default API port"
     return f"{hint}cube --addr HOST:PORT …   another node, or a comma-separated list of nodes"

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 
 from cube.cli.exits import clean
-from cube.model.diagnostics.explain import ExplanationKind
+from cube.model.diagnostics.explain import ExplanationKind, Obstacle
 from cube.model.units import plural
 from cube.model.views.why import ExplanationView, ReasonView
 
 NODES_SHOWN = 20
 _SLOTS_SHOWN = 5
+_SHORTAGES = (Obstacle.CPU, Obstacle.MEMORY, Obstacle.DISK, Obstacle.PORT_RANGE)
 
 
 def print_explanations(
@@ -38,21 +38,13 @@ def _format_reason(reason: ReasonView) -> str:
 
     An example is `not enough cpu (needs 0.1, 0.067 free)`.
     """
-    # Omit the value "none". It indicates a missing driver, which the message already mentions.
-    have = "" if reason.have == "none" else reason.have
-    amounts = [("needs ", reason.need), ("", have)]
-    details = ", ".join(
-        word + text for word, text in amounts if text and not _contains_words(reason.message, text)
-    )
-    return clean(f"{reason.message} ({details})" if details else reason.message)
-
-
-def _contains_words(message: str, text: str) -> bool:
-    """Return True if `text` occurs in `message` as whole words.
-
-    For example, the node name `a` does not match inside `constraint`.
-    """
-    return re.search(rf"(?<!\w){re.escape(text)}(?!\w)", message) is not None
+    if reason.need and reason.code in _SHORTAGES:
+        return clean(f"{reason.message} (needs {reason.need}, {reason.have})")
+    if reason.need and reason.code == Obstacle.MAX_PER_NODE:
+        return clean(f"{reason.message} (needs {reason.need})")
+    if reason.have and reason.code == Obstacle.CONSTRAINT:
+        return clean(f"{reason.message} ({reason.have})")
+    return clean(reason.message)
 
 
 def _names(item: ExplanationView) -> str:

@@ -178,16 +178,17 @@ _SIMILARITY_CUTOFF = 0.7
 Tree = Mapping[str, Sequence[str]]  # maps each command to its subcommands, if any
 
 
-def suggest(words: Sequence[str], tree: Tree) -> str:
+def suggest(words: Sequence[str], tree: Tree, run_here: str = "") -> str:
     """Return a suggested command line, or "" if there is none.
 
-    The first item of `words` is an unknown command.
+    The first item of `words` is an unknown command. `run_here` is the command that runs the
+    current directory's compose files, if it has any.
     """
     word, rest = words[0].lower(), _without_tokens(words[1:])
     if word in ("compose", "docker-compose"):
-        return _suggest_for_compose(rest, tree)
+        return _suggest_for_compose(rest, tree, run_here)
     if word == "docker" and rest[:1] == ["compose"]:
-        return _suggest_for_compose(rest[1:], tree)
+        return _suggest_for_compose(rest[1:], tree, run_here)
     if word in _VERBS_FIRST and rest:
         group_name = _NOUNS.get(rest[0].lower(), rest[0].lower())
         if tree.get(group_name) and (
@@ -202,23 +203,23 @@ def suggest(words: Sequence[str], tree: Tree) -> str:
         name: command for name, command in EQUIVALENT_COMMANDS.items() if command.split()[0] in tree
     }
     if word in equivalents:
-        return _fill_placeholder(equivalents[word], rest)
+        return _fill_placeholder(equivalents[word], rest, run_here)
     owners = [name for name, verbs in tree.items() if word in verbs]
     if len(owners) == 1 or (owners and not near):
         return _joined(owners[0], word, *rest)
     if near:
         return _joined(near[0], *rest)
     known = difflib.get_close_matches(word, equivalents, n=1, cutoff=_SIMILARITY_CUTOFF)
-    return _fill_placeholder(equivalents[known[0]], rest) if known else ""
+    return _fill_placeholder(equivalents[known[0]], rest, run_here) if known else ""
 
 
-def _suggest_for_compose(words: Sequence[str], tree: Tree) -> str:
+def _suggest_for_compose(words: Sequence[str], tree: Tree, run_here: str) -> str:
     """Return the equivalent of `docker compose WORDS`, or else the command that runs a file."""
     if words and words[0] in _AS_IN_COMPOSE:
         return _joined(*words)
     if words and words[0] in EQUIVALENT_COMMANDS:
-        return suggest(words, tree)
-    return "cube run FILE"
+        return suggest(words, tree, run_here)
+    return run_here or "cube run FILE"
 
 
 def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:
@@ -269,12 +270,14 @@ def _without_tokens(words: Sequence[str]) -> list[str]:
     return kept
 
 
-def _fill_placeholder(command: str, rest: Sequence[str]) -> str:
+def _fill_placeholder(command: str, rest: Sequence[str], run_here: str = "") -> str:
     """Replace a command's trailing placeholder, such as JOB, with the user's first argument."""
     words = command.split()
     if not words[-1].isupper():
         return _joined(*words)
     plain = [word for word in rest if not word.startswith("-")]
+    if run_here and words == ["run", "FILE"] and not plain:
+        return run_here
     return _joined(*words[:-1], plain[0] if plain else words[-1])
 
 

@@ -147,7 +147,7 @@ def _reaching(destination: Destination) -> Iterator[None]:
     try:
         yield
     except SshFailed as error:
-        raise NoAgent([(destination.url, str(error))]) from None
+        raise NoAgent([(destination.url, error.cause)]) from None
 
 
 def _locate(destination: Destination) -> tuple[Destination, HostConfig]:

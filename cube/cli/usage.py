@@ -79,9 +79,7 @@ def unknown_command(ctx: click.Context, words: Sequence[str]) -> CommandError:
     commands = tree(root)
     what = f"unknown command `{ctx.command_path} {words[0]}`"
     if ctx.parent is None:
-        hint = suggest(words, commands)
-        if hint == "cube run FILE":
-            hint = default_compose_command("run") or hint
+        hint = suggest(words, commands, default_compose_command("run"))
     else:
         noun = str(ctx.info_name)
         hint = suggest_subcommand(noun, words, commands) if noun in commands else ""

@@ -7,7 +7,7 @@ import http.client
 import socket
 import ssl
 
-from cube.client.errors import CONNECTION_CLOSED, NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
+from cube.client.errors import SshFailed, Unreachable
 from cube.model.parsing.addresses import is_loopback
 from cube.tls import explain_date_error, is_cut_off, tls_handshake, unauthenticated_context
 
@@ -22,27 +22,29 @@ _WANTS_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 
 def cause_of(
     error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bool, is_direct: bool = True
-) -> str:
-    """Return a sentence that explains why a request to the address failed.
+) -> Unreachable | str:
+    """Return why a request to the address failed.
 
     `has_ca` is True if a cluster's CA was given or found. `is_direct` is False if the address is
     one on the far side of ssh, which cannot be probed from here.
     """
     if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS:
-        return NO_HTTPS
+        return Unreachable.NO_HTTPS
     if isinstance(error, ssl.SSLError) and error.reason == _WANTS_CERTIFICATE:
-        return RAFT
+        return Unreachable.RAFT
     # Probe the port only after these errors. A probe is unnecessary if the server sent a partial
     # response or was verified as a cluster node.
     if is_direct and isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
-        found = probe_port(host, port)
-        if found == RAFT or (found and not is_tls):
-            return found
+        probed = probe_port(host, port)
+        if probed is Unreachable.RAFT or (probed and not is_tls):
+            return probed
     match error:
+        case SshFailed():
+            return error.cause
         case _ if isinstance(error, _CLOSED) or is_cut_off(error):
-            return CONNECTION_CLOSED
+            return Unreachable.CONNECTION_CLOSED
         case ssl.SSLCertVerificationError() if not has_ca:
-            return UNKNOWN_CA
+            return Unreachable.UNKNOWN_CA
         case ssl.SSLCertVerificationError() if dated := explain_date_error(error):
             return dated
         case ssl.SSLCertVerificationError():
@@ -63,8 +65,8 @@ def cause_of(
             return f"invalid HTTP response: {error!r}"
 
 
-def probe_port(host: str, port: int) -> str:
-    """Probe a port and return SPEAKS_TLS, RAFT, or "" if it does not speak TLS.
+def probe_port(host: str, port: int) -> Unreachable | None:
+    """Probe a port and return SPEAKS_TLS, RAFT, or None if it does not speak TLS.
 
     Only the Raft port requires a client certificate. The probe sends nothing but a TLS handshake.
     """
@@ -76,8 +78,8 @@ def probe_port(host: str, port: int) -> str:
             connection.settimeout(0.2 if is_loopback(host) else 0.5)
             with contextlib.suppress(TimeoutError):
                 connection.recv(1)
-        return SPEAKS_TLS
+        return Unreachable.SPEAKS_TLS
     except ssl.SSLError as error:
-        return RAFT if error.reason == _WANTS_CERTIFICATE else ""
+        return Unreachable.RAFT if error.reason == _WANTS_CERTIFICATE else None
     except (OSError, ValueError):
-        return ""
+        return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
 
 from cube.model.views.answers import ProblemError, ProblemView
@@ -28,13 +29,19 @@ class ApiProblem(ClientError):
         self.candidates: tuple[str, ...] = candidates if isinstance(candidates, tuple) else ()
 
 
-CONNECTION_CLOSED = "the connection was closed"
-NO_HTTPS = "it speaks HTTP, not HTTPS"
-SPEAKS_TLS = "it speaks HTTPS, not HTTP"
-UNKNOWN_CA = "it speaks HTTPS, but its certificate is from an unknown CA"
-RAFT = "this is the Raft port, which is only for nodes"
-SSH_MISSING = "ssh is not installed"
-SSH_NO_AGENT = "ssh works, but no agent is listening on the host"
+class Unreachable(enum.Enum):
+    """The connection failures that have a known remedy. Any other cause is given as text."""
+
+    CONNECTION_CLOSED = "the connection was closed"
+    NO_HTTPS = "it speaks HTTP, not HTTPS"
+    SPEAKS_TLS = "it speaks HTTPS, not HTTP"
+    UNKNOWN_CA = "it speaks HTTPS, but its certificate is from an unknown CA"
+    RAFT = "this is the Raft port, which is only for nodes"
+    SSH_MISSING = "ssh is not installed"
+    SSH_NO_AGENT = "ssh works, but no agent is listening on the host"
+
+    def __str__(self) -> str:
+        return self.value
 
 
 class SshFailed(OSError):
@@ -43,22 +50,23 @@ class SshFailed(OSError):
     `needs_answer` is True if ssh may succeed once it can ask about a host key or for a passphrase.
     """
 
-    def __init__(self, message: str, *, needs_answer: bool = False) -> None:
-        super().__init__(message)
+    def __init__(self, cause: Unreachable | str, *, needs_answer: bool = False) -> None:
+        super().__init__(str(cause))
+        self.cause = cause
         self.needs_answer = needs_answer
 
 
 class NoAgent(ClientError):
     """Raised when no address responded. `causes` lists (address, reason) pairs in the order tried."""
 
-    def __init__(self, causes: Sequence[tuple[str, str]]) -> None:
+    def __init__(self, causes: Sequence[tuple[str, Unreachable | str]]) -> None:
         super().__init__("; ".join(f"{address}: {cause}" for address, cause in causes))
         self.causes = tuple(causes)
 
     @property
     def unencrypted(self) -> list[str]:
         """Return the addresses that were skipped because they use plain HTTP."""
-        return [address for address, cause in self.causes if cause == NO_HTTPS]
+        return [address for address, cause in self.causes if cause is Unreachable.NO_HTTPS]
 
 
 class StreamBroken(ClientError):

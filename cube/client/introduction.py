@@ -9,7 +9,7 @@ import ssl
 import msgspec
 
 from cube.client.causes import cause_of
-from cube.client.errors import NO_HTTPS, NoAgent
+from cube.client.errors import NoAgent, Unreachable
 from cube.client.transport import Address, dial_agents
 from cube.model.parsing.addresses import join_address
 from cube.tls import tls_handshake, unauthenticated_context
@@ -39,7 +39,7 @@ def introduce(address: Address) -> Introduction:
         cause = cause_of(
             error, address.host, address.port, is_tls=True, has_ca=True, is_direct=not address.ssh
         )
-        if cause == NO_HTTPS and not address.scheme:
+        if cause is Unreachable.NO_HTTPS and not address.scheme:
             return Introduction(f"http://{host_port}", "")
         raise NoAgent([(url, cause)]) from None
 

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import IO
 
-from cube.client.errors import SSH_MISSING, SshFailed
+from cube.client.errors import SshFailed, Unreachable
 from cube.model.parsing.addresses import is_loopback, join_address, split_address
 
 SCHEME = "ssh://"
@@ -192,7 +192,7 @@ def start(
             env=None if asks else {**os.environ, "SSH_ASKPASS_REQUIRE": "never"},
         )
     except FileNotFoundError:
-        raise SshFailed(SSH_MISSING) from None
+        raise SshFailed(Unreachable.SSH_MISSING) from None
     except OSError as error:
         raise SshFailed(f"cannot run ssh: {error.strerror}") from None
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from cube.client import ssh
-from cube.client.errors import SSH_NO_AGENT, SshFailed
+from cube.client.errors import SshFailed, Unreachable
 from cube.client.happy_eyeballs import DialResult, dial
 from cube.model.parsing.addresses import join_address
 from cube.tls import is_cut_off
@@ -149,7 +149,7 @@ def _open(destination: ssh.Destination, greet: Greet, timeout_s: float) -> socke
         return _through(destination, (), (relay,), greet, timeout_s)
     except _SshEnded as ended:
         if ended.code == EXIT_REFUSED:
-            raise SshFailed(SSH_NO_AGENT) from None
+            raise SshFailed(Unreachable.SSH_NO_AGENT) from None
         if ended.code == 0:
             raise ConnectionResetError("the connection was closed") from None
         raise SshFailed(_not_forwarded(forward[1], ended.message)) from None

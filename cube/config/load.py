@@ -438,7 +438,7 @@ def _gossip(section: SectionReader) -> GossipSettings:
         for error in bad.errors:
             key = error.path.rpartition(".")[2].removesuffix("_ms")
             if section.ok(key):
-                section.error(key, error.problem.replace("_ms", ""))
+                section.error(key, error.problem)
     return GossipSettings()
 
 

@@ -57,26 +57,26 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
     ("tick_ms", "must be at least 10ms", lambda s: s.tick_ms >= 10),
     (
         "probe_timeout_ms",
-        "must be at least tick_ms",
+        "must be at least tick",
         lambda s: s.probe_timeout_ms >= s.tick_ms,
     ),
     (
         # The rest of the probe period is reserved for indirect probes.
         "probe_timeout_ms",
-        "must be at most two thirds of probe_ms",
+        "must be at most two thirds of probe",
         lambda s: s.probe_timeout_ms * 3 <= s.probe_ms * 2,
     ),
     (
         # A suspect needs time to learn of the suspicion and refute it.
         "suspicion_mult",
-        "multiplied by probe_ms must be at least five times gossip_ms",
+        "multiplied by probe must be at least five times gossip",
         lambda s: s.suspicion_mult * s.probe_ms >= 5 * s.gossip_ms,
     ),
     ("suspicion_max_mult", "must be at least 1", lambda s: s.suspicion_max_mult >= 1),
     ("confirmations", "must be between 0 and 10", lambda s: 0 <= s.confirmations <= 10),
     ("indirect_probes", "must be between 0 and 10", lambda s: 0 <= s.indirect_probes <= 10),
     ("health_max", "must be between 0 and 16", lambda s: 0 <= s.health_max <= 16),
-    ("gossip_ms", "must be at least tick_ms", lambda s: s.gossip_ms >= s.tick_ms),
+    ("gossip_ms", "must be at least tick", lambda s: s.gossip_ms >= s.tick_ms),
     ("gossip_fanout", "must be between 1 and 10", lambda s: 1 <= s.gossip_fanout <= 10),
     ("retransmit_mult", "must be between 1 and 10", lambda s: 1 <= s.retransmit_mult <= 10),
     (
@@ -84,16 +84,16 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
         "must be between 1 and 10",
         lambda s: 1 <= s.stats_retransmit_mult <= 10,
     ),
-    ("sync_ms", "must be at least probe_ms", lambda s: s.sync_ms >= s.probe_ms),
-    ("reconnect_ms", "must be at least probe_ms", lambda s: s.reconnect_ms >= s.probe_ms),
+    ("sync_ms", "must be at least probe", lambda s: s.sync_ms >= s.probe_ms),
+    ("reconnect_ms", "must be at least probe", lambda s: s.reconnect_ms >= s.probe_ms),
     ("exchange_timeout_ms", "must be positive", lambda s: s.exchange_timeout_ms > 0),
     ("dead_gossip_ms", "must not be negative", lambda s: s.dead_gossip_ms >= 0),
     (
         # If members were forgotten sooner, a delayed "alive" rumour could revive a forgotten
         # member.
         "reap_ms",
-        "must be greater than dead_gossip_ms and ten times sync_ms",
+        "must be greater than dead_gossip and ten times sync",
         lambda s: s.reap_ms > max(s.dead_gossip_ms, 10 * s.sync_ms),
     ),
-    ("pause_ms", "must be at least twice tick_ms", lambda s: s.pause_ms >= 2 * s.tick_ms),
+    ("pause_ms", "must be at least twice tick", lambda s: s.pause_ms >= 2 * s.tick_ms),
 )

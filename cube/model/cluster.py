@@ -31,7 +31,7 @@ from cube.model.job import (
     same_container,
 )
 from cube.model.launch import DriverInfo
-from cube.model.lifecycle import BRAKED, SILENT_FOR, NodeStatus, TaskState
+from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.addressing import KeptAddress, Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.floating import NO_LEASE, AddressLease, AddressReport
@@ -43,6 +43,7 @@ from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.parsing.addresses import with_host
 from cube.model.prose import Prose
+from cube.model.reasons import NodeReason
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import Shutdown
 from cube.model.security.apps import App
@@ -170,7 +171,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     # The leader sets the status. apply() also sets it when a node that is marked as down reports a
     # running task.
     status: NodeStatus = NodeStatus.READY
-    status_reason: Prose = ""
+    status_reason: str = ""  # see NodeReason
     status_at_ms: int = 0
     eligible: bool = True  # False if an operator has cordoned the node
     drain_deadline_ms: int | None = None  # set by an operator; None unless the node is draining
@@ -205,10 +206,19 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def display_reason(self) -> str:
-        """Return status_reason, without the length of a silence that is no longer updated."""
-        if self.status is NodeStatus.DOWN and self.status_reason.startswith(SILENT_FOR):
-            return f"no heartbeat; marked down at {format_time(self.status_at_ms)}"
-        return self.status_reason
+        """Return status_reason in words."""
+        match self.status_reason:
+            case NodeReason.SILENT:
+                return f"no heartbeat; marked down at {format_time(self.status_at_ms)}"
+            case NodeReason.REVIVED:
+                return "it was down, but its tasks are still running"
+            case NodeReason.BRAKED:
+                return (
+                    "not responding; too many nodes appear to be down at once, so its tasks are "
+                    "not replaced"
+                )
+            case _:
+                return self.status_reason
 
     @property
     def may_be_removed(self) -> bool:
@@ -224,10 +234,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     def is_braked(self) -> bool:
         """Return True if mass-failure protection is keeping the node from being marked down.
 
-        The protection applies when too many nodes fail at once. All other values of status_reason
-        are purely informational.
+        The protection applies when too many nodes fail at once.
         """
-        return self.status_reason == BRAKED
+        return self.status_reason == NodeReason.BRAKED
 
     @property
     def accepts_tasks(self) -> bool:

@@ -71,19 +71,6 @@ NO_FAILURES = frozenset(
 )
 
 
-# The start of the status_reason of a silent node. The length of the silence follows.
-SILENT_FOR = "no heartbeat for"
-# The status_reason of a node whose agent is silent, while all of its tasks answer other nodes.
-ANSWERING = "its agent is silent, but its tasks still answer"
-# The status_reason of a node that reported a running task while it was marked as down.
-REVIVED = "it was down, but its tasks are still running"
-# The status_reason of a node that a recovery or restore could not remove yet, because of a lease.
-LEFT_BEHIND = "left behind when the cluster was recovered"
-# The status_reason of a node that was not marked as down only because too many nodes failed at
-# once. The reason is stored in the cluster state so that every node can see it.
-BRAKED = "not responding; too many nodes appear to be down at once, so its tasks are not replaced"
-
-
 class Health(enum.StrEnum):
     """A task's health, as reported by its node. NONE means that the group has no checks."""
 

@@ -1,4 +1,4 @@
-"""Enums for the reasons that the state stores as text in `Task.desired_reason` and `Task.reason`.
+"""Enums for the reasons that the state stores for tasks and nodes.
 
 The fields are strings because other releases and drivers may write values unknown to this release.
 Compare them through these enums, never with literals, so that `match` and `assert_never` catch
@@ -8,13 +8,31 @@ missing cases. The values appear in the log and in snapshots, so they must never
 from __future__ import annotations
 
 import enum
-import re
 from typing import assert_never
 
-from cube.model.units import format_duration, plural
-
 IMAGE_CHECK = "HEALTHCHECK"  # name of the health check that is built into an image
+OOM_KILLED = "oom_killed"  # the reason of an attempt that ran out of memory
 PREEMPTED = "preempted by "  # prefix of a preempted task's desired_reason; `job.group` follows
+
+
+class NodeReason(enum.StrEnum):
+    """The values of Node.status_reason that rules depend on. Any other value is only displayed.
+
+    They are codes, spelled as 0.4.0 stores them. To reword one, change Node.display_reason.
+    """
+
+    SILENT = "no heartbeat"
+    RESTARTING = "planned restart"
+    # the agent is silent, while all of its tasks answer other nodes
+    ANSWERING = "its agent is silent, but its tasks still answer"
+    # the node reported a running task while it was marked as down
+    REVIVED = "it was down, and its tasks run"
+    # a recovery or restore could not remove the node yet, because of a lease
+    LEFT_BEHIND = "left behind when the cluster was recovered"
+    # the node would be down, but too many nodes failed at once
+    BRAKED = (
+        "looks down, and so do too many others at once: its tasks are not replaced"  # words: ok
+    )
 
 
 class StopReason(enum.StrEnum):
@@ -52,9 +70,14 @@ class StopReason(enum.StrEnum):
 _STOP_REASONS = {reason.value: reason for reason in StopReason}
 
 
+def preemptor_in(text: str) -> str:
+    """Return the `job.group` in a preempted task's desired_reason, or "" for any other reason."""
+    return text.removeprefix(PREEMPTED) if text.startswith(PREEMPTED) else ""
+
+
 def stop_reason_of(text: str) -> StopReason:
     """Return the enum member for a task's stored desired_reason."""
-    if text.startswith(PREEMPTED):
+    if preemptor_in(text):
         return StopReason.PREEMPTED
     return _STOP_REASONS.get(text, StopReason.OTHER)
 
@@ -143,55 +166,6 @@ _TASK_REASONS = {reason.value: reason for reason in TaskReason}
 def task_reason_of(text: str) -> TaskReason:
     """Return the enum member for a task's stored reason."""
     return _TASK_REASONS.get(text, TaskReason.DRIVER)
-
-
-# Text that surrounds the original cause in a task's message when the task restarts or runs out of
-# restarts. The last two alternatives of the pattern match messages from earlier releases.
-_RESTARTED = "restarted: "
-_RESTART_SUFFIX = re.compile(
-    r"; (restarting in \w+ \(attempt \d+\)|gave up after \d+ restarts? in \w+"
-    r"|attempt \d+ in [\d.]+ s|\d+ restarts within [\d.]+ s are used up)$"  # words: ok
-)
-
-
-def restarting(cause: str, delay_ms: int, attempt: int) -> str:
-    """Format a message such as `exited with code 1; restarting in 2s (attempt 3)`."""
-    return f"{cause}; restarting in {format_duration(delay_ms)} (attempt {attempt})"
-
-
-def gave_up(cause: str, restarts: int, window_ms: int) -> str:
-    """Format a message such as `exited with code 1; gave up after 3 restarts in 10m`.
-
-    Return only the cause if no restarts were allowed.
-    """
-    if not restarts:
-        return cause
-    return f"{cause}; gave up after {plural(restarts, 'restart')} in {format_duration(window_ms)}"
-
-
-def restarted(cause: str) -> str:
-    """Format a message such as `restarted: exited with code 1` for a task that is running again."""
-    return f"{_RESTARTED}{cause}"
-
-
-def with_exit_code(message: str, exit_code: int | None, reason: str) -> str:
-    """Append `(exit code N)` to a message unless it already contains the code.
-
-    The code is omitted for a task that was unhealthy or took too long. Such a task was stopped by
-    its node, so its exit code is meaningless.
-    """
-    if (
-        exit_code is None
-        or reason in (TaskReason.UNHEALTHY, TaskReason.TIME_LIMIT)
-        or re.search(rf"\b{exit_code}\b", message)
-    ):
-        return message
-    return f"{message} (exit code {exit_code})"
-
-
-def cause_in(message: str) -> str:
-    """Strip the restart details from a task's message and return the original cause."""
-    return _RESTART_SUFFIX.sub("", message.removeprefix(_RESTARTED))
 
 
 # The reasons after which a slot's earlier failures no longer count, because it has other data.

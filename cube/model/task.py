@@ -11,10 +11,10 @@ from cube.model.lifecycle import ENDED, Desired, Health, TaskState
 from cube.model.prose import Prose
 from cube.model.reasons import (
     GIVE_UPS,
-    PREEMPTED,
     StopReason,
     TaskReason,
     is_planned,
+    preemptor_in,
     stop_reason_of,
 )
 from cube.model.resources import NOTHING, Resources
@@ -43,6 +43,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
     attempt: int
     reason: str = ""
     message: Prose = ""
+    cause: Prose = ""  # see Task.cause
 
 
 PULLING = "pulling"  # the code of a pull without a result, in NextImage and in `cube why`
@@ -140,6 +141,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     listening: tuple[str, ...] = ()  # names of the ports seen open; see cube.model.listening
     is_standby: bool = False  # this one-off runs a database's standby (see storage.streams)
     closed_port: ClosedPort | None = None  # set while the proxy cannot connect to the attempt
+    # Why the last attempt ended, if `message` also says what follows, such as a restart.
+    cause: Prose = ""
 
     @property
     def name(self) -> str:
@@ -195,7 +198,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return the `job.group` that preempted this task, or an empty string."""
         if self.stop_reason is not StopReason.PREEMPTED:
             return ""
-        return self.desired_reason.removeprefix(PREEMPTED)
+        return preemptor_in(self.desired_reason)
 
     @property
     def is_up(self) -> bool:

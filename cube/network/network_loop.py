@@ -20,7 +20,7 @@ from cube.network.core.host_interface import Network
 from cube.network.core.plan import Planner
 from cube.network.core.port_ranges import split
 from cube.network.core.values import NodeNetwork, PortRange
-from cube.ports.host_ports import PID_PREFIX
+from cube.ports.host_ports import PortUser
 
 BATCH_DELAY_S = 0.05  # delay after a change, so that later changes join the same transaction
 POLL_INTERVAL_S = 0.25  # how often to check gossip for unresponsive nodes
@@ -73,7 +73,7 @@ class PortHolder(Protocol):
         """Return True if the port is bound on a specific IP address other than this node's."""
         ...
 
-    async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
+    async def user_of(self, host: str, port: int, protocol: PortProtocol) -> PortUser:
         """Describe the program that uses the port. See cube.ports.host_ports.HostPorts."""
         ...
 
@@ -267,7 +267,7 @@ class NetworkLoop:
         The process id is omitted because it may change.
         """
         user = await self._holder.user_of(ANY_ADDRESS, port[1], port[0])
-        return user.partition(PID_PREFIX)[0]
+        return user.name
 
     async def changed(self, real: NodeNetwork | None) -> NodeNetwork | None:
         """Wait until the applied network configuration differs from `real`, and return the new one."""

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from cube.model.job import Protocol as PortProtocol
 
-PID_PREFIX = " (pid "  # separates a program's name from its process id in the result of user_of()
+
+class PortUser(NamedTuple):
+    """The program that uses a port. `name` is "" and `pid` is 0 if they are unknown."""
+
+    name: str = ""
+    pid: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.name} (pid {self.pid})" if self.pid else self.name
 
 
 class HostPorts(Protocol):
@@ -20,8 +28,8 @@ class HostPorts(Protocol):
         """
         ...
 
-    async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
-        """Describe the program that uses the port, as in `nginx (pid 812)`, or return "" if unknown.
+    async def user_of(self, host: str, port: int, protocol: PortProtocol) -> PortUser:
+        """Return the program that uses the port.
 
         The program's arguments are omitted because they may be secret.
         """

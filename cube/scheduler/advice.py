@@ -15,7 +15,6 @@ from cube.model.diagnostics.refusals import (
     PORT_TAKEN,
     SELF_EXPLANATORY,
 )
-from cube.model.phrases import IMAGE_CHECK_FAILED
 from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.spelling import Spelling
 
@@ -25,24 +24,28 @@ def is_job_error(code: str) -> bool:
     return code in IMAGE_ERRORS or code in KEYS or code in BAD_OPTION
 
 
-def advice(failure: Reason | None, group: str, task: str, spelling: Spelling) -> tuple[str, ...]:
+def advice(
+    failure: Reason | None, group: str, task: str, spelling: Spelling, *, has_checks: bool = True
+) -> tuple[str, ...]:
     """Return advice on which commands to run or which job file keys to change.
 
-    `group` and `task` are the names of the group and the task.
+    `group` and `task` are the names of the group and the task. If the group has no checks of its
+    own, a failing check is the image's.
     """
     code = "" if failure is None else failure.code
     start_advice = start_failure_advice(code, group, spelling)
     if start_advice is not None:
         return start_advice
     checks = spelling.group(group, "checks")
-    if failure is not None and failure.message.startswith(IMAGE_CHECK_FAILED):
+    is_unhealthy = task_reason_of(code) in (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
+    if is_unhealthy and not has_checks:
         off = "disable: true" if spelling.is_compose else "false"
         return (
             f"cube logs {task}",
             f"this is the image's HEALTHCHECK; in {spelling.file}, {checks} replaces it, and "
             f"{spelling.setting('docker.healthcheck', off, group)} turns it off",
         )
-    if task_reason_of(code) in (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING):
+    if is_unhealthy:
         return (
             f"cube logs {task}",
             f"check {checks} in {spelling.file}; if the task starts slowly, raise start_period",

@@ -11,7 +11,6 @@ from cube.model.diagnostics.volume_standbys import stream_cause
 from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.next_images import failed_pull
-from cube.model.phrases import TASK_FAILED
 from cube.model.reasons import StopReason, is_planned
 from cube.model.standby_tasks import asks_for_stream, database_task, is_checked
 from cube.model.task import Task
@@ -218,7 +217,7 @@ def _failure(group_pass: GroupPass, since_ms: int, loop_ms: int) -> str:
         if task.state is TaskState.FAILED:
             failures[task.slot] = failures.get(task.slot, 0) + 1
             if failures[task.slot] >= failure_limit:
-                return f"{task.name}{TASK_FAILED}{status_message(task)}"
+                return f"{task.name} failed: {status_message(task)}"
             continue
         rejections[task.slot] = rejections.get(task.slot, 0) + 1
         # Any node that has not been tried may have what the others lack.
@@ -227,7 +226,7 @@ def _failure(group_pass: GroupPass, since_ms: int, loop_ms: int) -> str:
             return f"{task.name} was rejected {rejections_max} times: {status_message(task)}"
     for task in group_pass.given_up:
         if task.state is TaskState.FAILED and up_to_date(group_pass.draft.job, task):
-            return f"{task.name}{TASK_FAILED}{status_message(task)}"
+            return f"{task.name} failed: {status_message(task)}"
     return _stays_unhealthy(group_pass)
 
 
@@ -420,7 +419,7 @@ def task_progress_ms(job: Job, task: Task) -> int:
         return NO_END_MS if group.one_shot else task.serving_since_ms + group.update.min_healthy_ms
     if task.attempt > 1:  # restarts do not count as progress
         return task.created_at_ms
-    if task.state is TaskState.PREPARING and not task.message:
+    if task.state is TaskState.PREPARING and not task.reason:
         return task.state_at_ms + PULL_MS_MAX
     return task.state_at_ms
 

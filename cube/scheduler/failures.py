@@ -16,9 +16,8 @@ from cube.model.diagnostics.refusals import IMAGE_PLATFORM
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import LOOP_CRASHES_MIN, NO_FAILURES, TaskState
-from cube.model.phrases import OUT_OF_MEMORY
-from cube.model.reasons import TaskReason, cause_in, task_reason_of, with_exit_code
-from cube.model.task import Task
+from cube.model.reasons import OOM_KILLED, TaskReason, task_reason_of
+from cube.model.task import HistoryEntry, Task
 from cube.model.units import format_duration
 from cube.scheduler.restart import up_to_date
 
@@ -82,9 +81,17 @@ def is_failure(state: TaskState, reason: str) -> bool:
 
 
 def status_message(task: Task) -> str:
-    """Return the task's status message, including its exit code."""
-    message = task.shown_message or task.reason or task.state.value
-    return with_exit_code(message, task.exit_code, task.reason)
+    """Return the task's status message, or else its reason and exit code."""
+    return task.shown_message or _describe_codes(task)
+
+
+def _describe_codes(task: Task) -> str:
+    reason = task.reason or task.state.value
+    return reason if task.exit_code is None else f"{reason} (exit code {task.exit_code})"
+
+
+def _failure_in(entry: HistoryEntry) -> Reason:
+    return Reason(entry.reason or entry.state.value, entry.cause or entry.message or entry.reason)
 
 
 def current_failure(task: Task) -> Reason | None:
@@ -95,29 +102,23 @@ def current_failure(task: Task) -> Reason | None:
     """
     if not is_failure(task.state, task.reason):
         return None
-    cause = cause_in(task.message or task.reason or task.state.value)
-    message = with_exit_code(cause, task.exit_code, task.reason)
-    if task.oom_killed and OUT_OF_MEMORY not in message:
-        message = f"{OUT_OF_MEMORY}: {message}"
+    message = task.cause or task.message or _describe_codes(task)
+    if task.oom_killed and task.reason != OOM_KILLED:
+        message = f"out of memory: {message}"
     have = "" if task.exit_code is None else f"exit code {task.exit_code}"
     return Reason(task.reason or task.state.value, message, "", have)
 
 
 def failures_of(task: Task) -> list[Reason]:
     """Return all recorded failures of the task, newest first and without duplicates."""
-    failures = [current_failure(task)]
-    failures += [
-        Reason(entry.reason or entry.state.value, cause_in(entry.message or entry.reason))
-        for entry in reversed(task.history)
-        if (entry.reason or entry.message) and is_failure(entry.state, entry.reason)
-    ]
-    unique: list[Reason] = []
-    # history entries lack the exit code, so a duplicate's message may be a substring of the full
-    # message
-    for failure in failures:
-        if failure is not None and not any(failure.message in other.message for other in unique):
-            unique.append(failure)
-    return unique
+    by_cause: dict[str, Reason] = {}
+    if current := current_failure(task):
+        by_cause[task.cause or task.message or task.reason] = current
+    for entry in reversed(task.history):
+        if (entry.reason or entry.message) and is_failure(entry.state, entry.reason):
+            failure = _failure_in(entry)
+            by_cause.setdefault(failure.message, failure)
+    return list(by_cause.values())
 
 
 def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
@@ -133,7 +134,7 @@ def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
     if own and not is_failure(own[0].state, own[0].reason):
         return None
     if own:
-        return Reason(own[0].reason, cause_in(own[0].message or own[0].reason))
+        return _failure_in(own[0])
     # The node merged several reports and this failure was not recorded. Assume that the newest
     # recorded failure is similar.
     found = failures_of(task)

@@ -38,7 +38,8 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.cluster_warnings import WarningText
 from cube.model.derived import Derived
 from cube.model.ids import NodeId
-from cube.model.lifecycle import ANSWERING, BRAKED, REVIVED, SILENT_FOR, GossipStatus, NodeStatus
+from cube.model.lifecycle import GossipStatus, NodeStatus
+from cube.model.reasons import NodeReason
 from cube.model.units import format_duration, listed
 from cube.scheduler.signs_of_life import SignOfLife
 
@@ -232,7 +233,9 @@ class Liveness:
             # A new leader keeps the node status that its predecessor set until it has evidence of
             # its own.
             has_evidence = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
-            has_new_answer = (reason == ANSWERING) != (node.status_reason == ANSWERING)
+            has_new_answer = (reason == NodeReason.ANSWERING) != (
+                node.status_reason == NodeReason.ANSWERING
+            )
             if status is not node.status or (has_evidence if node.is_braked else has_new_answer):
                 changes.append((node_id, status, reason))
         changes.sort(key=lambda change: change[0])
@@ -272,13 +275,13 @@ class Liveness:
                 and mono_ms - self._steady_ms[node.id] >= GOSSIP_LAG_MS
             ):
                 return NodeStatus.READY, ""
-            if is_down or gossip_status is None or node.status_reason == ANSWERING:
+            if is_down or gossip_status is None or node.status_reason == NodeReason.ANSWERING:
                 return node.status, node.status_reason  # gossip has not seen the node yet
             return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if is_down:
             return node.status, node.status_reason
         is_alive = gossip_status is GossipStatus.ALIVE
-        if is_alive and node.status_reason == REVIVED:
+        if is_alive and node.status_reason == NodeReason.REVIVED:
             return node.status, node.status_reason
         grace_ms = max(self._grace_ms, HEARD_BY_GOSSIP_ONLY_MS) if is_alive else self._grace_ms
         if last_ms is None and self._known_ms[node.id] == self._since_ms:
@@ -286,15 +289,19 @@ class Liveness:
             grace_ms -= min(ELECTION_MS, self._node_grace_ms // 10)
         sign = self._sign_of_life(node.id) if silent_ms < self._agent_grace_ms else None
         if silent_ms >= grace_ms and (sign is None or mono_ms - sign.at_ms >= self._grace_ms):
-            return NodeStatus.DOWN, f"{SILENT_FOR} {format_duration(silent_ms)}"
+            return NodeStatus.DOWN, NodeReason.SILENT
         # The probes end when gossip hears the agent again, which can precede its next heartbeat.
-        is_back = is_alive and node.status_reason == ANSWERING and silent_ms < self._agent_grace_ms
+        is_back = (
+            is_alive
+            and node.status_reason == NodeReason.ANSWERING
+            and silent_ms < self._agent_grace_ms
+        )
         if is_back or (sign is not None and sign.is_complete):
-            return NodeStatus.SUSPECT, ANSWERING
+            return NodeStatus.SUSPECT, NodeReason.ANSWERING
         if gossip_status not in (GossipStatus.ALIVE, None):
             return NodeStatus.SUSPECT, f"gossip reports it as {gossip_status}"
         if silent_ms > self._gap_ms:
-            return NodeStatus.SUSPECT, f"{SILENT_FOR} {format_duration(silent_ms)}"
+            return NodeStatus.SUSPECT, f"no heartbeat for {format_duration(silent_ms)}"
         return node.status, node.status_reason  # too early to decide, so keep the current status
 
     def _apply_brake(
@@ -328,7 +335,7 @@ class Liveness:
                 "the network or this node, so their tasks are not replaced until half of them are back"
             )
             changes = [
-                (node_id, NodeStatus.SUSPECT, BRAKED)
+                (node_id, NodeStatus.SUSPECT, NodeReason.BRAKED)
                 if status is NodeStatus.DOWN
                 else (node_id, status, reason)
                 for node_id, status, reason in changes

@@ -138,7 +138,7 @@ class Draft:
                 node=node.name,
                 kind=kind,
                 status=node.status,
-                reason=node.status_reason,
+                reason=node.display_reason,
                 message=message,
                 eligible=node.eligible,
                 draining=is_draining,

@@ -13,7 +13,6 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckType
 from cube.model.launch import PAUSED
-from cube.model.phrases import EXIT_CODE
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.ports.clock import Clock
@@ -131,4 +130,4 @@ async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
         )
     output = result.output.decode(errors="replace").strip()[:MESSAGE_CHARS_MAX]
     detail = f": {output}" if output else ""
-    return ProbeResult(probe.token, False, f"{EXIT_CODE} {result.exit_code}{detail}")
+    return ProbeResult(probe.token, False, f"exit code {result.exit_code}{detail}")

@@ -12,7 +12,6 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Hook
 from cube.model.launch import Observation, RunState
-from cube.model.phrases import EXITED_WITH
 from cube.model.units import format_duration
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -86,7 +85,7 @@ async def _run(
         if result.exit_code:
             output = result.output.decode(errors="replace").strip()[:MESSAGE_CHARS_MAX]
             detail = f": {output}" if output else ""
-            return f"hook {number} {EXITED_WITH} {result.exit_code}{detail}"
+            return f"hook {number} exited with code {result.exit_code}{detail}"
     return ""
 
 

@@ -54,15 +54,15 @@ class PortTests:
 
     async def _user_of(self, port: LaunchPort) -> str:
         program = await self._ports.user_of(port.address, port.host, port.protocol)
-        if program and not program.startswith(_PROXY):
-            return program
+        if program.name and not program.name.startswith(_PROXY):
+            return str(program)
         for publisher in self._publishers:
             with contextlib.suppress(
                 DriverFailed
             ):  # If the driver does not respond, the port is still reported as taken.
                 if found := await publisher.publisher_of(port.host, port.protocol):
                     return found
-        return program
+        return str(program)
 
 
 def _name(port: LaunchPort) -> str:

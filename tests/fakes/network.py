@@ -15,6 +15,7 @@ from cube.model.job import Protocol
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.network.core.values import Endpoint, NodeNetwork
 from cube.network.network_loop import NetworkLoop
+from cube.ports.host_ports import PortUser
 from tests.fakes.mesh_cluster import ON, MeshCluster, container
 from tests.support.builders import Machine, facts, job
 
@@ -97,11 +98,11 @@ class FakeNetwork:
 class FakePorts:
     """A fake cube.ports.host_ports.HostPorts that also reserves published ports.
 
-    `taken` maps each busy port to a description of its owner.
+    `taken` maps each busy port to its owner.
     """
 
     def __init__(self) -> None:
-        self.taken: dict[int, str] = {}
+        self.taken: dict[int, PortUser] = {}
         self.held: frozenset[tuple[Protocol, int]] = frozenset()
         self.at_loopback: Mapping[tuple[Protocol, int], frozenset[str]] | None = None
         self.error: OSError | None = None
@@ -111,8 +112,8 @@ class FakePorts:
             raise self.error
         return port not in self.taken
 
-    async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
-        return self.taken.get(port, "")
+    async def user_of(self, host: str, port: int, protocol: Protocol) -> PortUser:
+        return self.taken.get(port, PortUser())
 
     def is_used_elsewhere(self, port: tuple[Protocol, int]) -> bool:
         return port[1] in self.taken

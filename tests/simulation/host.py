@@ -13,6 +13,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchLease, RunState
+from cube.ports.host_ports import PortUser
 from cube.ports.notify import Sender
 from cube.ports.prober import Probed
 from tests.fakes.disk import FakeDisk
@@ -109,8 +110,8 @@ class Host:
     def port_free(self, host: str, port: int, protocol: Protocol) -> bool:
         return self._user(port) is None
 
-    async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
-        return self._user(port) or ""
+    async def user_of(self, host: str, port: int, protocol: Protocol) -> PortUser:
+        return PortUser(self._user(port) or "")
 
     def _user(self, port: int) -> str | None:
         for attempt in self.running().values():

@@ -29,8 +29,9 @@ from cube.model.commands import (
 )
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId, NodeId
-from cube.model.lifecycle import LEFT_BEHIND, NodeStatus
+from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import join_address, split_address
+from cube.model.reasons import NodeReason
 from cube.raft.offline import (
     TERM_LEAP,
     Contents,
@@ -191,7 +192,7 @@ def make_order(
 def _removal_commands(node: Node, term: int) -> Sequence[Body]:
     return (
         # a node must be marked as down before it can be removed
-        SetNodeStatus(term, node.id, NodeStatus.DOWN, LEFT_BEHIND),
+        SetNodeStatus(term, node.id, NodeStatus.DOWN, NodeReason.LEFT_BEHIND),
         RemoveNode(node.id),
     )
 

@@ -31,11 +31,11 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import RotationPhase
 from cube.model.security.trust import (
-    RESTORED_OPERATOR,
     TOKENS_MAX,
     CertificateIdentity,
     NodeKeys,
     NodeRole,
+    NodeToken,
     TokenRole,
     format_api_token,
     secret_hash,
@@ -273,7 +273,7 @@ def _create_operator_token(disk: FileDisk, state: ClusterState) -> tuple[Body, .
             token.id,
             secret_hash(token.secret),
             TokenRole.OPERATOR,
-            description=RESTORED_OPERATOR,
+            description=NodeToken.RESTORED_OPERATOR,
             key=X509Certificates().token_key(token.secret),
         ),
     )

@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from typing import Protocol
 
 from cube.host.service_manager import ServiceManager
 from cube.ports.cluster import Cluster, not_ready
 
 POLL_INTERVAL_S = 1.0
-READY = "node {} is ready"
 # number of keep-alive messages to send within each watchdog timeout period
 KEEPALIVES_PER_TIMEOUT = 3
 
 
-def status_line(cluster: Cluster, name: str) -> str:
-    """Return the node's status line for the service manager."""
-    return not_ready(cluster) or READY.format(name)
-
-
-def is_ready(status_line: str) -> bool:
-    before, after = READY.split("{}")
-    return status_line.startswith(before) and status_line.endswith(after)
+def service_status(cluster: Cluster, name: str) -> dict[str, str]:
+    """Return the node's status for the service manager. ERRNO is 0 if the node is ready."""
+    if why := not_ready(cluster):
+        return {"STATUS": why, "ERRNO": str(errno.EAGAIN)}
+    return {"STATUS": f"node {name} is ready", "ERRNO": "0"}
 
 
 class WatchedAgent(Protocol):
@@ -33,7 +30,7 @@ class WatchedAgent(Protocol):
     listens: asyncio.Event
 
     @property
-    def status_line(self) -> str: ...
+    def service_status(self) -> dict[str, str]: ...
 
     @property
     def raft_turns(self) -> int | None: ...
@@ -50,11 +47,13 @@ async def notify_service_manager(manager: ServiceManager, agent: WatchedAgent) -
     manager.notify(READY="1")
     keepalive_interval_s = manager.watchdog_s / KEEPALIVES_PER_TIMEOUT
     poll_interval_s = min(POLL_INTERVAL_S, keepalive_interval_s or POLL_INTERVAL_S)
-    last_status, turns, waited_s = "", 0, keepalive_interval_s
+    last_status: dict[str, str] = {}
+    turns = 0
+    waited_s = keepalive_interval_s
     while True:
-        if agent.status_line != last_status:
-            last_status = agent.status_line
-            manager.notify(STATUS=last_status)
+        if agent.service_status != last_status:
+            last_status = agent.service_status
+            manager.notify(**last_status)
         if keepalive_interval_s and waited_s >= keepalive_interval_s and agent.raft_turns != turns:
             manager.notify(WATCHDOG="1")
             turns, waited_s = agent.raft_turns or 0, 0.0

@@ -20,7 +20,6 @@ from cube.model.images.references import digest_in
 from cube.model.images.repository import PushedImage, Repository, short, split, split_own
 from cube.model.job import JobSpec
 from cube.model.outcome import Done
-from cube.model.phrases import listing_hint
 from cube.model.spelling import Spelling
 from cube.model.storage.bundles import bundles_in, is_bundle_repository
 from cube.model.units import listed
@@ -161,7 +160,7 @@ def _find(call: Call) -> tuple[Repository, PushedImage | None]:
     name, reference = split(text)
     repository = known.get(name)
     if repository is None:
-        hint = did_you_mean(name, known) or listing_hint("images")
+        hint = did_you_mean(name, known) or "cube image ls"
         raise Problem("not_found", f"this cluster has no image {shown(name)}", hint=hint)
     image = repository.image(_full_reference(repository, text)) if reference else None
     if reference and image is None:

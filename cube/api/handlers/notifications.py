@@ -27,7 +27,6 @@ from cube.model.notifications import (
     SendError,
     secret_name,
 )
-from cube.model.phrases import listing_hint
 from cube.model.views.answers import Page
 from cube.model.views.notifications import (
     AttentionView,
@@ -189,7 +188,7 @@ async def test_target(call: Call) -> Reply[NotifyTestView]:
 def _find(state: ClusterState, name: str) -> NotifyTarget:
     target = state.notifications.targets.get(name)
     if target is None:
-        hint = listing_hint("notifications")
+        hint = "cube notify ls"
         if not TARGET_NAME.fullmatch(name):  # It may be a URL, which is a secret.
             raise Problem("not_found", "there is no such notification target", hint=hint)
         hint = did_you_mean(name, state.notifications.targets) or hint

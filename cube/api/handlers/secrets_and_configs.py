@@ -19,7 +19,6 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
-from cube.model.phrases import listing_hint
 from cube.model.proxy_trust import is_operator
 from cube.model.storage.repository import secret_error
 from cube.model.storage.stored_values import (
@@ -226,7 +225,7 @@ def _find(call: Call, kind: StoredKind) -> Stored:
     name = call.path("name")
     stored = call.state.stored.get(StoredRef(kind, name).key)
     if stored is None:
-        hint = listing_hint(f"{kind.value}s")
+        hint = f"cube {kind.value} ls"
         raise Problem("not_found", f"there is no such {kind.value}", hint=hint)
     return stored
 

@@ -20,7 +20,6 @@ from cube.model.job import GroupSpec
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import site_name, site_port, uses_image_port
 from cube.model.parsing.addresses import join_address
-from cube.model.phrases import listing_hint
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
 from cube.model.views.services import AnswerView, EndpointView, ServiceView, SiteView
@@ -212,6 +211,6 @@ async def show_service(call: Call) -> Reply[ServiceView]:
     found = await call.in_thread(lambda: services_of(state, now_ms, job, asked))
     services = {service.name: service for service in found}
     if name not in services:
-        hint = did_you_mean(name, services) or listing_hint("services")
+        hint = did_you_mean(name, services) or "cube service ls"
         raise Problem("not_found", f"there is no service {shown(name)}", hint=hint)
     return call.json(services[name])

@@ -12,7 +12,6 @@ from cube.api.render import rfc3339
 from cube.model import commands, token_traces
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
-from cube.model.phrases import listing_hint
 from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     RevokeTokens,
@@ -69,7 +68,7 @@ async def show_token(call: Call) -> Reply[TokenView]:
     """Show an API token, without its secret."""
     token = _valid_tokens(call).get(call.path("name"))
     if token is None:
-        raise Problem("not_found", "there is no such token", hint=listing_hint("tokens"))
+        raise Problem("not_found", "there is no such token", hint="cube token ls")
     return call.json(_view(token))
 
 

@@ -30,7 +30,6 @@ from cube.model.images.manifests import (
     platform_of,
 )
 from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
-from cube.model.phrases import ON_ONE_NODE
 from cube.ports.blobs import ClusterBlobs, FoundBlob, Secured
 
 # allows an index to contain other indexes; deeper nesting has not been seen in practice
@@ -97,7 +96,7 @@ def _warning(secured: Secured) -> dict[str, str]:
     """
     if secured.copies >= COPIES:
         return {}
-    text = f"{ON_ONE_NODE}{secured.why}".replace('"', "'")
+    text = f"only one node has a copy: {secured.why}".replace('"', "'")
     return {"Warning": f'299 - "{text.encode("ascii", "replace").decode()[:500]}"'}
 
 

@@ -23,7 +23,6 @@ from cube.api.security.browsers import token_offered
 from cube.api.security.tickets import TICKET, TICKET_LIFETIME_MS, read_ticket
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
-from cube.model.phrases import TOKEN_REQUIRED
 from cube.model.security.trust import (
     KEY_BYTES,
     TOKEN_ID_CHARS,
@@ -308,7 +307,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
     if identity.kind in MAY_USE[role]:
         return
     if identity.kind is CallerKind.ANONYMOUS:
-        raise _unauthenticated(TOKEN_REQUIRED)
+        raise _unauthenticated("no API token was sent")
     raise Problem(
         "forbidden",
         _missing_role_message(identity, role, app_role),

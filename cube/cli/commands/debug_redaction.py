@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import re
 
-from cube.model.phrases import CHECK, EXIT_CODE, EXITED_WITH, KILLED_BY
 from cube.model.security.redaction import HIDDEN as HIDDEN
 
 # Spec keys whose string values are kept, because they hold only names, kinds and policies.
@@ -86,8 +85,8 @@ _PATTERNS = tuple(
 # one message is embedded in another, so everything from the start of the quotation onwards is
 # redacted.
 _QUOTE = (
-    rf"(\b{CHECK} [^\n]+?: |\b(?:{EXIT_CODE}|{EXITED_WITH}) -?\d+: "
-    rf"|(?:{EXITED_WITH}|{KILLED_BY}) \d+ (?=\()|\[FATAL tini[^\]]*\] )"
+    r"(\bcheck [^\n]+?: |\b(?:exit code|exited with code) -?\d+: "
+    r"|(?:exited with code|killed by signal) \d+ (?=\()|\[FATAL tini[^\]]*\] )"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 # Redacted values shorter than this are not removed from other text, because strings such as `sh`

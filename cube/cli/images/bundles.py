@@ -17,7 +17,6 @@ from cube.client.registry_port import Passed
 from cube.compose.preparation import BundleToSend
 from cube.model.images.manifests import OCI_IMAGE
 from cube.model.images.repository import Blob, digest_of
-from cube.model.phrases import ON_ONE_NODE
 from cube.model.storage import bundles
 from cube.model.storage.bundles import Entry, EntryKind, Listing
 from cube.model.units import format_size, plural
@@ -30,8 +29,8 @@ def send_bundles(client: Client, to_send: Sequence[BundleToSend]) -> None:
     registry = client.registry()
     warnings = [_send(registry, item) for item in to_send]
     if any(warnings) and len(client.nodes()) > 1:
-        why = next(filter(None, warnings)).removeprefix(ON_ONE_NODE)
-        note(clean(f"warning: the project's files are on one node only: {why}"))
+        warning = next(filter(None, warnings))
+        note(clean(f"warning: the project's files were sent, but {warning}"))
 
 
 def _send(registry: ClusterRegistry, item: BundleToSend) -> str:

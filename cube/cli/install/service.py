@@ -14,7 +14,6 @@ from typing import Any
 
 from cube.agent.addresses import SystemHost, nat_notice
 from cube.agent.drivers import runs_processes
-from cube.agent.runtime.watchdog import is_ready
 from cube.cli.conceal import conceal_join_token
 from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
@@ -174,7 +173,7 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
     while True:
         service = systemd.service_status()
         has_started = not is_new or service.run not in ("", before.run)
-        if has_started and service.state == "active" and is_ready(service.status_text):
+        if has_started and service.is_ready:
             return service.status_text
         if has_started and (
             service.state == "failed" or (is_new and service.restarts not in (0, before.restarts))

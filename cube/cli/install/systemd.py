@@ -18,7 +18,14 @@ UNIT = f"/etc/systemd/system/{NAME}.service"
 # An agent transfers leadership before it exits, which may take up to TimeoutStopSec.
 CALL_TIMEOUT_S = 90.0
 LAST_LINES = 12  # number of log lines to show; the cause of a failure is at the end
-_PROPERTIES = ("ActiveState", "StatusText", "ExecMainStatus", "NRestarts", "InvocationID")
+_PROPERTIES = (
+    "ActiveState",
+    "StatusText",
+    "StatusErrno",
+    "ExecMainStatus",
+    "NRestarts",
+    "InvocationID",
+)
 # Routine messages from systemd itself, which do not indicate a problem.
 _ROUTINE_MESSAGES = re.compile(
     rf"(Start(ing|ed)|Stopp(ing|ed)) {NAME}\.service|{NAME}\.service: (Consumed|Scheduled|Deactivated)"
@@ -37,6 +44,12 @@ class Service(msgspec.Struct, frozen=True):
     exit_code: int = 0
     restarts: int = 0
     run: str = ""
+    status_errno: int = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Return True if the agent has reported a status, and no error with it."""
+        return self.state == "active" and bool(self.status_text) and not self.status_errno
 
     @property
     def is_active(self) -> bool:
@@ -53,6 +66,7 @@ def service_status() -> Service:
         int(properties.get("ExecMainStatus") or 0),
         int(properties.get("NRestarts") or 0),
         properties.get("InvocationID", ""),
+        int(properties.get("StatusErrno") or 0),
     )
 
 

@@ -8,8 +8,6 @@ from cube.cli.exits import clean
 from cube.cli.job_state import ENDED, display_state, exits_cleanly, serves
 from cube.client.client import Client
 from cube.client.errors import ClientError
-from cube.model.phrases import ROLLED_BACK_TO
-from cube.model.reasons import with_exit_code
 from cube.model.views.jobs import DeploymentView
 from cube.model.views.tasks import TaskView
 
@@ -30,21 +28,16 @@ def describe_failures(tasks: Sequence[TaskView]) -> str:
 def _describe_task(task: TaskView) -> str:
     """Return a line such as `crunch.work.1: failed, exited with code 3`."""
     state = display_state(task) + (f", {clean(task.message)}" if task.message else "")
-    return f"{task.name}: {with_exit_code(state, task.exit_code, task.reason)}"
+    return f"{task.name}: {state}"
 
 
-def message_of(found: DeploymentView) -> str:
-    """Return a deployment's message without the rollback note, which would repeat the status."""
-    return clean(found.message.removesuffix(f"; {ROLLED_BACK_TO}{found.from_version}"))
-
-
-def why_failed(client: Client, found: DeploymentView, tasks: Sequence[TaskView]) -> str:
+def why_failed(client: Client, deployment: DeploymentView, tasks: Sequence[TaskView]) -> str:
     """Return a deployment's message and the last output of its failed task.
 
     `tasks` must contain all tasks of the job.
     """
-    output = last_output(client, tasks, found.version)
-    return "\n".join(part for part in (message_of(found), output) if part)
+    output = last_output(client, tasks, deployment.version)
+    return "\n".join(part for part in (clean(deployment.message), output) if part)
 
 
 def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:

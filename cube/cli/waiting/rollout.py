@@ -15,7 +15,7 @@ import datetime
 import time
 from collections.abc import Callable, Container, Sequence
 
-from cube.cli.exits import FAILED, TIMED_OUT, UNPLACED, CommandError
+from cube.cli.exits import FAILED, TIMED_OUT, UNPLACED, CommandError, clean
 from cube.cli.explanations import print_explanations
 from cube.cli.job_state import (
     ENDED,
@@ -31,13 +31,7 @@ from cube.cli.job_state import (
     update_s,
 )
 from cube.cli.output import note
-from cube.cli.waiting.failures import (
-    describe_failures,
-    last_output,
-    logs_command,
-    message_of,
-    why_failed,
-)
+from cube.cli.waiting.failures import describe_failures, last_output, logs_command, why_failed
 from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
@@ -264,7 +258,7 @@ class Watch:
             return
         self._rolling_back = why_failed(self._client, found, self._all_tasks)
         self._display.pause()
-        note(f"{found.job} v{found.version} failed: {message_of(found)}")
+        note(f"{found.job} v{found.version} failed: {clean(found.message)}")
         note(f"rolling back to v{found.from_version}")
 
     def _deployment_error(self, found: DeploymentView, tasks: Sequence[TaskView]) -> CommandError:
@@ -288,7 +282,7 @@ class Watch:
             task.state in ("failed", "rejected") for task in version_tasks
         ):
             what += " failed: some of its tasks cannot be placed"
-            return CommandError(UNPLACED, what, message_of(found), f"cube why {found.job}")
+            return CommandError(UNPLACED, what, clean(found.message), f"cube why {found.job}")
         return CommandError(FAILED, f"{what} failed", why, self._hint(version_tasks, logs))
 
     def _describe_failures(self, tasks: Sequence[TaskView]) -> str:

@@ -19,7 +19,7 @@ from cube.drivers.docker import attach, containers, image_store, layers, mesh, n
 from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.containers import Attachable
 from cube.drivers.docker.endpoints import endpoints, traffic_meter
-from cube.drivers.docker.engine.engine import Client, Engine, is_absent
+from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.hangs import ContainerHung
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
@@ -264,9 +264,9 @@ class DockerDriver:
 
     async def survey(self, task_ids: Collection[TaskId]) -> frozenset[TaskId] | None:
         """Look for the tasks' processes if the engine is down. See cube.ports.outages."""
-        if self._maybe_engine is None or not (reason := await self._engine.ping()):
+        if self._maybe_engine is None or not await self._engine.ping():
             return None
-        look = partial(self._footprints.stopped, task_ids, may_resume=not is_absent(reason))
+        look = partial(self._footprints.stopped, task_ids, may_resume=not self._engine.is_absent)
         return await asyncio.to_thread(look)
 
     async def recover(self) -> list[Observation]:

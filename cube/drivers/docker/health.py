@@ -9,7 +9,6 @@ from typing import Any
 
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Health
-from cube.model.phrases import EXIT_CODE
 
 # how much of the health check's command to show in a message; enough to recognize it
 COMMAND_CHARS_MAX = 80
@@ -61,7 +60,7 @@ def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
     output = " ".join((last.get("Output") or "").split())[:OUTPUT_CHARS_MAX]
     # A negative code means that the engine could not run the check or timed out. The output then
     # holds the reason.
-    exit_text = f"{EXIT_CODE} {code}" if code > 0 else ""
+    exit_text = f"exit code {code}" if code > 0 else ""
     return (
         health,
         f"{' '.join(test)[:COMMAND_CHARS_MAX]} → {': '.join(filter(None, (exit_text, output)))}",

@@ -147,6 +147,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stopped_for_ms: int = 0
     listening: tuple[str, ...] = ()  # see Task.listening
     closed_port: ClosedPort | None = None
+    cause: str = ""  # see Task.cause
 
 
 class ReportImage(msgspec.Struct, frozen=True, tag="report_image"):

@@ -15,7 +15,8 @@ from cube.model.diagnostics.volume_failures import describe_round_failure, volum
 from cube.model.failovers import is_gone, is_stranded, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
-from cube.model.lifecycle import LEFT_BEHIND, NodeStatus
+from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import NodeReason
 from cube.model.standby_tasks import database_task
 from cube.model.storage.operations import FailureCode, SetAsideCopy, VolumeFailure, engine_name
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX, Failover, Standby, StandbyCopy
@@ -224,7 +225,7 @@ def describe_return(state: ClusterState, node_id: NodeId, name: str) -> str:
     node = state.nodes.get(node_id)
     if node is None:
         return f"if {name}'s host rejoins, run cube volume recover and no data will be lost"
-    if node.status_reason == LEFT_BEHIND:
+    if node.status_reason == NodeReason.LEFT_BEHIND:
         return f"{name} belongs to the old cluster, so remove it with cube node rm {name}"
     return f"if {absent_part(state, node_id, name) or name} comes back first, nothing is lost"
 

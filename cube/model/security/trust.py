@@ -15,7 +15,6 @@ import re
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId
-from cube.model.prose import Prose
 from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
 from cube.model.security.rotation import CaRotation, RotationPhase
 
@@ -80,7 +79,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     role: TokenRole
     created_at_ms: int = 0
     expires_at_ms: int | None = None
-    description: Prose = ""
+    description: str = ""
     key: bytes = b""
     app: str = ""  # the application that the token is restricted to (see cube.model.security.apps)
     made_by: str = ""  # actor that created the token, if it is known
@@ -352,8 +351,14 @@ def parse_node_uri(text: str) -> CertificateIdentity:
     return CertificateIdentity(ClusterId(match[1]), NodeRole(match[2]), NodeId(match[3]))
 
 
-# Descriptions of the API tokens that Cube writes into a node's data directory.
-FIRST_OPERATOR, RESTORED_OPERATOR = "first operator", "made by a restore"
+class NodeToken(enum.StrEnum):
+    """The names of the API tokens that Cube writes into a node's data directory.
+
+    A lock-out finds these tokens by name, so the values must never change.
+    """
+
+    FIRST_OPERATOR = "first operator"
+    RESTORED_OPERATOR = "made by a restore"
 
 
 class RevokeTokens(msgspec.Struct, frozen=True, tag="tokens_revoke"):

@@ -22,7 +22,7 @@ from cube.model.reasons import StopReason, TaskReason
 from cube.model.resources import Resources
 from cube.model.units import format_duration
 from cube.scheduler import filters
-from cube.scheduler.advice import advice, platform_advice, start_failure_advice
+from cube.scheduler.advice import platform_advice, start_failure_advice
 from cube.scheduler.handover import Writer, Writers
 from cube.scheduler.liveness import brake_warning, braked
 from cube.scheduler.locality import describe_location, local_volumes, unavailable_reason
@@ -56,11 +56,7 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         *(Reason("volume", entry) for entry in homes),
     ]
     after = f"; last failure: {failure.message}" if failure is not None else ""
-    hints = (
-        advice(failure, view.name, view.task_name(slots), view.job.spelling)
-        if failure is not None
-        else ()
-    )
+    hints = view.advice(failure, view.task_name(slots)) if failure is not None else ()
     available = [entry.node for entry in explained if not entry.reasons]
     if available:
         where = f"{available[0]} is" if len(available) == 1 else f"{len(available)} nodes are"
@@ -328,7 +324,7 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
             ExplanationKind.FAILING,
             f"{task_count(failed)} failing, next attempt in {left}: {failure_text(failure)}",
             reasons=[*view.failures(failed, LAST), backoff],
-            hints=advice(failure, view.name, view.task_name(failed), view.job.spelling),
+            hints=view.advice(failure, view.task_name(failed)),
         )
     if others:
         summary = f"{task_count(others)} completed; starting again in {left}"
@@ -347,7 +343,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
     if not failed:
         return
     failure, name = view.last_failure(failed, LAST), view.task_name(failed)
-    hints = [*advice(failure, view.name, name, view.job.spelling)]
+    hints = [*view.advice(failure, name)]
     if all(stays_ended(view.group, last[number]) for number in failed):
         summary = f"{task_count(failed)} failed and will not be restarted: {failure_text(failure)}"
         limit = Reason("restart_policy", 'the restart policy is "never"')

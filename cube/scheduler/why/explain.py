@@ -18,8 +18,6 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.job import JobType
-from cube.model.phrases import TASK_FAILED, version_is_back
-from cube.model.reasons import cause_in
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import cron
@@ -125,12 +123,6 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
     )
     if failed is None:
         return
-    # The state machine writes messages such as `shop.web.0 failed: exited with code 1; version 2 is
-    # back`.
-    cause = failed.message.removesuffix(version_is_back(newest.from_version))
-    task, separator, detail = cause.partition(TASK_FAILED)
-    if separator and task.startswith(f"{job.name}."):
-        cause = cause_in(detail)
     ago = format_duration(max(1000, now_ms - newest.created_at_ms))
     is_back = failed.status is DeploymentStatus.ROLLED_BACK
     done = "was rolled back" if is_back else "is being rolled back"
@@ -139,7 +131,7 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
         min(job.spec.groups),
         (),
         ExplanationKind.ROLLED_BACK,
-        f"v{failed.version} failed {ago} ago and {done}: {cause}",
+        f"v{failed.version} failed {ago} ago and {done}: {failed.message}",
         suggestions=_version_hints(job, failed.version, tasks),
         since_ms=newest.created_at_ms,
     )

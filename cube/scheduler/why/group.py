@@ -10,6 +10,7 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.units import plural
+from cube.scheduler.advice import advice
 from cube.scheduler.failures import FAILED_STATES, failures_of
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.slots import Slot, slots_of
@@ -63,6 +64,12 @@ class GroupView:
             tuple(hints),
             self._empty_since_ms(slots) if since_ms is None else since_ms,
             cause,
+        )
+
+    def advice(self, failure: Reason | None, task_name: str) -> tuple[str, ...]:
+        """Return what to try after this failure of one of the group's tasks."""
+        return advice(
+            failure, self.name, task_name, self.job.spelling, has_checks=bool(self.group.checks)
         )
 
     def has_slot(self, number: int) -> bool:

@@ -13,14 +13,12 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
 from cube.model.listening import awaited_ports
-from cube.model.phrases import MOVE_VOLUME
 from cube.model.reasons import StopReason, TaskReason, task_reason_of
 from cube.model.spelling import Spelling
 from cube.model.task import PULLING, Task
 from cube.model.units import exact_size, listed
 from cube.model.volume_claims import records_named
 from cube.model.volume_sets import set_of
-from cube.scheduler.advice import advice
 from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
 from cube.scheduler.locality import local_volumes
 from cube.scheduler.move_targets import best_target
@@ -54,11 +52,7 @@ def not_serving(view: GroupView) -> Iterator[Explanation]:
                 if task.message
             ]
         )
-        hints = (
-            advice(reasons[0] if reasons else None, view.name, tasks[0].name, view.job.spelling)
-            if failed
-            else ()
-        )
+        hints = view.advice(reasons[0] if reasons else None, tasks[0].name) if failed else ()
         yield view.make(
             slots,
             kind,
@@ -102,7 +96,7 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
                 text = "running, waiting until it accepts connections"
             if task_reason_of(task.reason) is TaskReason.CHECK_FAILING:
                 text += f": {task.message}"
-                if failure is not None and task.message in failure.message:
+                if failure is not None and task.message == failure.message:
                     last = ""  # the previous failure had the same cause, so do not mention it twice
             return kind, text + last
         case TaskState.PENDING:
@@ -142,9 +136,7 @@ def flapping(view: GroupView) -> Iterator[Explanation]:
                 ExplanationKind.FLAPPING,
                 f"1 task {description}{last}",
                 reasons=reasons,
-                hints=advice(
-                    reasons[0] if reasons else None, view.name, task.name, view.job.spelling
-                ),
+                hints=view.advice(reasons[0] if reasons else None, task.name),
                 since_ms=task.started_at_ms,
             )
 
@@ -185,7 +177,7 @@ def _move_hints(view: GroupView, node_id: NodeId, slot: int) -> list[str]:
     name = homes[0].name
     if any(record.node_id != node_id for record in records_named(state, name)):
         name += f"@{state.name_of_node(node_id)}"
-    return [f"{MOVE_VOLUME} {name} {target.name}"]
+    return [f"cube volume move {name} {target.name}"]
 
 
 def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:

@@ -26,7 +26,6 @@ from cube.model.ids import JobId
 from cube.model.job import VERSIONS_MAX, JobType
 from cube.model.levels import SINCE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.phrases import version_is_back
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, autoscaling, images, network, volumes
@@ -264,8 +263,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
     volumes.drop_unmounted(draft, job)
     for item in job.deployments:
         if item.version == deployment.rolls_back and item.status is DeploymentStatus.FAILED:
-            message = item.message + version_is_back(deployment.from_version)
-            job = _with_status(draft, job, item, DeploymentStatus.ROLLED_BACK, message)
+            job = _with_status(draft, job, item, DeploymentStatus.ROLLED_BACK, item.message)
     return job
 
 

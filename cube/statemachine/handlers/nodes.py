@@ -12,6 +12,7 @@ from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
+from cube.model.reasons import NodeReason
 from cube.model.restarts import (
     AWAY_MS_MAX,
     AnnounceRestart,
@@ -205,7 +206,7 @@ def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
         msgspec.structs.replace(
             node,
             status=NodeStatus.SUSPECT,
-            status_reason="planned restart",
+            status_reason=NodeReason.RESTARTING,
             status_at_ms=draft.now_ms,
             restarting_until_ms=draft.now_ms + body.within_ms,
         ),

@@ -14,21 +14,12 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
 from cube.model.images.references import is_digest
-from cube.model.lifecycle import (
-    ENDED,
-    REVIVED,
-    Desired,
-    Health,
-    NodeStatus,
-    TaskState,
-    further,
-    may_move,
-)
+from cube.model.lifecycle import ENDED, Desired, Health, NodeStatus, TaskState, further, may_move
 from cube.model.listening import port_names
 from cube.model.next_images import Pull, wanted_pull
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStopped
 from cube.model.parsing.addresses import PORT_MAX
-from cube.model.reasons import GIVE_UPS, StopReason, TaskReason
+from cube.model.reasons import GIVE_UPS, NodeReason, StopReason, TaskReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
 from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, NextImage, Task
 from cube.model.units import plural
@@ -178,20 +169,28 @@ def lose(draft: Draft, task: Task, reason: str) -> None:
 
 
 def enter(
-    draft: Draft, task: Task, state: TaskState, *, reason: str, message: str, attempt: int = 0
+    draft: Draft,
+    task: Task,
+    state: TaskState,
+    *,
+    reason: str,
+    message: str,
+    attempt: int = 0,
+    cause: str = "",
 ) -> Task:
     """Return a copy of the task with the new `state` and a new history entry.
 
     If `attempt` is given, the task's attempt number is set too.
     """
     attempt = attempt or task.attempt
-    entry = HistoryEntry(state, draft.now_ms, attempt, reason, message)
+    entry = HistoryEntry(state, draft.now_ms, attempt, reason, message, cause)
     return msgspec.structs.replace(
         task,
         state=state,
         attempt=attempt,
         reason=reason,
         message=message,
+        cause=cause,
         state_at_ms=draft.now_ms,
         history=(*task.history[-(HISTORY_MAX - 1) :], entry),
         started_at_ms=_started_at_ms(draft, task, state, attempt),
@@ -254,7 +253,7 @@ def _revive(draft: Draft, node_id: NodeId) -> None:
             msgspec.structs.replace(
                 node,
                 status=NodeStatus.SUSPECT,
-                status_reason=REVIVED,
+                status_reason=NodeReason.REVIVED,
                 status_at_ms=draft.now_ms,
             ),
             "status",
@@ -285,6 +284,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     ):
         return False
     message = item.message[:MESSAGE_CHARS_MAX]
+    cause = item.cause[:MESSAGE_CHARS_MAX]
     reason = item.reason[:MESSAGE_CHARS_MAX]
     if moved and task.state is TaskState.LOST:
         if item.state not in ENDED:
@@ -301,9 +301,17 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
                 message = _ENDED_LATE.get(reason, "stopped after its node came back")
     after = task
     if moved:
-        after = enter(draft, task, item.state, reason=reason, message=message, attempt=item.attempt)
+        after = enter(
+            draft,
+            task,
+            item.state,
+            reason=reason,
+            message=message,
+            attempt=item.attempt,
+            cause=cause,
+        )
     elif not task.ended:
-        after = msgspec.structs.replace(after, reason=reason, message=message)
+        after = msgspec.structs.replace(after, reason=reason, message=message, cause=cause)
     if moved or not task.ended:
         health = _health(draft, task, item)
         is_losing = task.health is Health.HEALTHY and health is not Health.HEALTHY

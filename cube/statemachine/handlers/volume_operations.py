@@ -71,7 +71,6 @@ from cube.statemachine.handlers.volume_copies import (
 )
 from cube.statemachine.handlers.volumes import prune_copies
 
-TAKES_NO_TASKS = "is not accepting new tasks"
 # The same rule as for volume names in job files.
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")
 _STOP_REASONS = {
@@ -279,7 +278,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
             return f"the one-off command {task.name} is using the volume; wait for it, or stop it"
     target = state.nodes[request.target]
     if not request.as_name and not target.accepts_tasks:
-        return f"node {target.name} {TAKES_NO_TASKS}"
+        return f"node {target.name} is not accepting new tasks"
     if name := _taken_name(state, request):
         return f"node {target.name} already has a volume {name}"
     if name := _mounted_everywhere(state, written_names(request)):

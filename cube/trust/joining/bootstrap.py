@@ -16,7 +16,6 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.paths import OPERATOR_TOKEN_FILE
 from cube.model.security.join_tokens import JOIN_LIFETIME_MS
 from cube.model.security.trust import (
-    FIRST_OPERATOR,
     JOIN_SECRET_BYTES,
     KEY_BYTES,
     TOKEN_ID_CHARS,
@@ -25,6 +24,7 @@ from cube.model.security.trust import (
     JoinToken,
     NodeKeys,
     NodeRole,
+    NodeToken,
     TokenRecord,
     TokenRole,
     format_api_token,
@@ -177,7 +177,7 @@ def make_trust(
             id=operator.id,
             hash=secret_hash(operator.secret),
             role=TokenRole.OPERATOR,
-            description=FIRST_OPERATOR,
+            description=NodeToken.FIRST_OPERATOR,
             key=authority.token_key(operator.secret),
         ),
     )

@@ -14,6 +14,7 @@ from cube.model.errors import Unavailable
 from cube.model.job import Protocol
 from cube.model.network.addressing import RANGES
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
+from cube.ports.host_ports import PortUser
 from cube.worker.adapters import port_users
 from cube.worker.adapters.host_ports import ipv6_port_free, port_free
 
@@ -154,7 +155,7 @@ class HeldPorts:
         own_networks = (EVERYWHERE, *own, *RANGES)
         return port_users.is_used_outside(port[1], port[0], own_networks, connections=False)
 
-    async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
+    async def user_of(self, host: str, port: int, protocol: Protocol) -> PortUser:
         """Describe the program that uses the port. See cube.ports.host_ports.HostPorts."""
         return await asyncio.to_thread(port_users.user_of, host, port, protocol)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from cube.drivers.process.host import read_text
 from cube.model.job import Protocol
-from cube.ports.host_ports import PID_PREFIX
+from cube.ports.host_ports import PortUser
 
 # maximum number of open files to scan (about 0.2 s); beyond that, the program is not identified
 SCANNED_FILES_MAX = 100_000
@@ -19,24 +19,24 @@ _TASK = "CUBE_TASK_NAME="
 _TIME_WAIT = "06"  # TIME_WAIT: the connection no longer belongs to any process
 
 
-def user_of(host: str, port: int, protocol: Protocol) -> str:
-    """Describe the program that uses the port, or return an empty string if none is found.
+def user_of(host: str, port: int, protocol: Protocol) -> PortUser:
+    """Return the program that uses the port, which has no name if none is found.
 
     Examples are `nginx (pid 812)` and `task shop.web.0 (pid 90)`. If this process lacks permission
     to see the details, the result is like `a program run by www-data`.
     """
     owners = {inode: uid for inode, uid, _ in _sockets(host, port, protocol)}
     if not owners:
-        return ""
+        return PortUser()
     pid = _pid_of({f"socket:[{inode}]" for inode in owners})
     if pid == os.getpid():
-        return "this node's agent"
+        return PortUser("this node's agent")
     if pid:
-        return f"{_name_of(pid)}{PID_PREFIX}{pid})"
+        return PortUser(_name_of(pid), pid)
     uid = next(iter(owners.values()))
     with contextlib.suppress(KeyError):
-        return f"a program run by {pwd.getpwuid(uid).pw_name}"
-    return f"a program run by user {uid}"
+        return PortUser(f"a program run by {pwd.getpwuid(uid).pw_name}")
+    return PortUser(f"a program run by user {uid}")
 
 
 def is_used_outside(

@@ -14,7 +14,7 @@ from cube.model.commands import TaskReport
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import CLEAN_EXIT, ENDED, NO_FAILURES, Health, TaskState
-from cube.model.reasons import TaskReason, cause_in
+from cube.model.reasons import TaskReason
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
 from cube.worker.core.endings import fail_attempt
@@ -161,7 +161,7 @@ def _note_reported_failure(
     attempt = task.attempt - is_restarting
     is_on_host = any(observation.attempt == attempt for observation in found)
     if is_on_host and (is_restarting or task.state is TaskState.FAILED):
-        cause = Cause(task.reason, cause_in(task.message), task.exit_code)
+        cause = Cause(task.reason, task.cause or task.message, task.exit_code)
         step.note_failure(local, attempt, cause)
 
 

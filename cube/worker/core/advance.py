@@ -231,14 +231,7 @@ def on_prepared(local: LocalTask) -> bool:
 
 def _report_progress(local: LocalTask, state: TaskState) -> None:
     # Keep reporting why the previous attempt ended until the new attempt is running.
-    view = local.view
-    local.set_status(
-        state,
-        reason=view.reason,
-        message=view.message,
-        health=first_health(local.group),
-        image_digest=local.prepared or "",
-    )
+    local.amend_status(state, health=first_health(local.group), image_digest=local.prepared or "")
 
 
 def _launch(local: LocalTask, step: StepContext) -> bool:

@@ -19,8 +19,7 @@ from cube.model.diagnostics.refusals import ENGINE_DOWN, ENGINE_FAULTS, NODE_ERR
 from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import CLEAN_EXIT, ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
-from cube.model.phrases import check_failed
-from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
+from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason
 from cube.worker.core.advance import on_prepared
 from cube.worker.core.endings import (
     cause_of,
@@ -117,17 +116,15 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     local.may_run = local.is_touched = local.was_started = True
     # Pending reports are merged, so this report may be the first chance to record the reason for
     # the restart in the task's history.
-    reason, message = "", ""
     is_unreported = local.acknowledged.attempt < local.attempt
     if local.failure is not None and (is_unreported or local.failure.reason == CLEAN_EXIT):
-        reason, message = local.failure.reason, restarted(local.failure.message)
-    elif local.view.reason in NO_FAILURES:
-        reason, message = local.view.reason, local.view.message
+        cause = local.failure.message
+        local.set_status(reason=local.failure.reason, message=f"restarted: {cause}", cause=cause)
+    elif local.view.reason not in NO_FAILURES:
+        local.set_status(reason="", message="")
     local.failure = None
-    local.set_status(
+    local.amend_status(
         TaskState.RUNNING,
-        reason=reason,
-        message=message,
         handle=observation.handle,
         image_port=observation.image_port if local.group.ingress_image_port else 0,
         health=overall(checks),
@@ -145,8 +142,7 @@ def apply_observation(local: LocalTask, observation: Observation, step: StepCont
         local.had_partner = observation.partner
         local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
-            view = local.view
-            local.set_status(reason=view.reason, message=view.message, handle=observation.handle)
+            local.amend_status(handle=observation.handle)
         if uses_image_check(local.group, local.job_type) and not local.is_deaf:
             _apply_image_health(local, observation)
         return
@@ -195,7 +191,7 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
         return
     if local.phase is Phase.REMOVING and local.end is not None:
         # The task has ended even though cleanup failed; `released` reports the cleanup separately.
-        local.set_status(local.end, reason=local.view.reason, message=local.view.message)
+        local.amend_status(local.end)
     if local.phase is Phase.REMOVING and failure.code == "still_running":
         tries, due_ms = local.tries, local.due_ms
         local.may_run = local.kill = True
@@ -313,7 +309,7 @@ def _on_post_start(local: LocalTask, result: ProbeResult) -> None:
 def _on_unhealthy(local: LocalTask, check: CheckState) -> None:
     """Restart the running attempt if the failing check is configured to trigger a restart."""
     if check.spec.on_failure is OnCheckFailure.RESTART and local.is_wanted:
-        local.cause = Cause(UNHEALTHY, check_failed(check.spec.name, check.message))
+        local.cause = Cause(UNHEALTHY, check.describe_failure())
         local.kill = False
         local.due_ms = None
 
@@ -327,11 +323,11 @@ def report_health(local: LocalTask) -> None:
         is_recovering = view.reason in (UNHEALTHY, TaskReason.CHECK_FAILING)
         if local.acknowledged.attempt < local.attempt and not is_recovering:
             # The state has yet to learn why the task was restarted.
-            local.set_status(health=health, reason=view.reason, message=view.message)
+            local.amend_status(health=health)
         elif health is not view.health or view.reason == TaskReason.CHECK_FAILING:
             local.set_status(health=health)
         return
-    message = "; ".join(check_failed(check.spec.name, check.message) for check in failing)
+    message = "; ".join(check.describe_failure() for check in failing)
     if health is not local.view.health or message != local.view.message:
         reason = UNHEALTHY if health is Health.UNHEALTHY else TaskReason.CHECK_FAILING
         local.set_status(health=health, reason=reason, message=message)

@@ -28,8 +28,7 @@ from cube.model.lifecycle import (
     Health,
     TaskState,
 )
-from cube.model.phrases import EXITED_WITH, KILLED_BY, OUT_OF_MEMORY, STOPPED
-from cube.model.reasons import TaskReason, gave_up, is_planned, restarting
+from cube.model.reasons import OOM_KILLED, TaskReason, is_planned
 from cube.model.units import format_duration, format_size, plural
 from cube.worker.core.holds import HOLD, hold_cause, is_on_hold
 from cube.worker.core.instructions import Drain
@@ -41,7 +40,7 @@ from cube.worker.core.time_limits import exceeded
 # The meaning of these exit codes in shells and in the container's init process. Other programs may
 # use them differently.
 _SHELL_CODES = {126: "command not executable?", 127: "command not found?"}
-_EXITS = ("exited", "oom_killed")  # the reasons for which a program ends by itself
+_EXITS = ("exited", OOM_KILLED)  # the reasons for which a program ends by itself
 _FAILING_CHECKS = (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
 # highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
@@ -135,12 +134,18 @@ def finish(
     *,
     exit_code: int | None = None,
     oom_killed: bool = False,
+    cause: str = "",
 ) -> None:
     """Report the final state of a task that exited or failed permanently, then clean it up."""
     local.end = state
     local.cause = None
     local.set_status(
-        state, reason=reason, message=message, exit_code=exit_code, oom_killed=oom_killed
+        state,
+        reason=reason,
+        message=message,
+        cause=cause,
+        exit_code=exit_code,
+        oom_killed=oom_killed,
     )
     if local.may_run:
         local.kill = True
@@ -225,13 +230,15 @@ def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> 
         step.note_failure(local, local.attempt, cause)
     if isinstance(verdict, Final):
         message = cause.message
-        if verdict.exhausted:
-            message = gave_up(message, policy.attempts, policy.window_ms)
+        if verdict.exhausted and policy.attempts:
+            restarts = plural(policy.attempts, "restart")
+            message += f"; gave up after {restarts} in {format_duration(policy.window_ms)}"
         finish(
             local,
             verdict.state,
             cause.reason,
             message,
+            cause=cause.message,
             exit_code=cause.exit_code,
             oom_killed=cause.oom_killed,
         )
@@ -241,7 +248,8 @@ def _apply_restart_policy(local: LocalTask, cause: Cause, step: StepContext) -> 
         cause = msgspec.structs.replace(cause, reason=CLEAN_EXIT)
     else:
         local.restarts_ms.append(now_ms)
-    message = restarting(cause.message, verdict.delay_ms, local.attempt + 1)
+    delay = format_duration(verdict.delay_ms)
+    message = f"{cause.message}; restarting in {delay} (attempt {local.attempt + 1})"
     _schedule_next_attempt(local, cause, message, now_ms + verdict.delay_ms)
     local.failure = cause
 
@@ -266,6 +274,7 @@ def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms:
         TaskState.PENDING,
         reason=cause.reason,
         message=message,
+        cause=cause.message,
         health=first_health(local.group),
         handle="",
         exit_code=cause.exit_code,
@@ -297,8 +306,7 @@ def settle(local: LocalTask) -> None:
     """Mark the task as cleaned up, and report it as released."""
     local.enter(Phase.DONE)
     if local.end is not None:
-        view = local.view
-        local.set_status(local.end, reason=view.reason, message=view.message, released=True)
+        local.amend_status(local.end, released=True)
 
 
 def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
@@ -317,25 +325,25 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
         )
     if observation.oom_killed:
         limit = f" (the limit is {format_size(memory_max_bytes)})"
-        where = f"{OUT_OF_MEMORY}{limit}" if memory_max_bytes else f"the node is {OUT_OF_MEMORY}"
+        where = f"out of memory{limit}" if memory_max_bytes else "the node is out of memory"
         # Any other exit code means that the OOM killer only killed child processes, perhaps long
         # ago.
         is_main_process = code in (None, SIGNAL_EXIT_BASE + signal.SIGKILL)
         what = (
             "killed"
             if is_main_process
-            else f"{EXITED_WITH} {code}; one of its processes was killed"
+            else f"exited with code {code}; one of its processes was killed"
         )
-        return Cause("oom_killed", f"{what}: {where}", code, oom_killed=True)
+        return Cause(OOM_KILLED, f"{what}: {where}", code, oom_killed=True)
     if code is None:
         return Cause("exited", observation.reason or "exited; exit code unknown")
     if _is_signal(code):
         why = f" ({observation.reason})" if observation.reason else ""
-        return Cause("exited", f"{KILLED_BY} {code - SIGNAL_EXIT_BASE}{why}", code)
+        return Cause("exited", f"killed by signal {code - SIGNAL_EXIT_BASE}{why}", code)
     if code in _SHELL_CODES:
-        message = f"{EXITED_WITH} {code} ({observation.reason or _SHELL_CODES[code]})"
+        message = f"exited with code {code} ({observation.reason or _SHELL_CODES[code]})"
         return Cause("exited", message, code)
-    return Cause("exited", f"{EXITED_WITH} {code}", code, is_success=code == 0)
+    return Cause("exited", f"exited with code {code}", code, is_success=code == 0)
 
 
 def _is_signal(code: int) -> bool:
@@ -352,8 +360,12 @@ def end_message(local: LocalTask, observation: Observation) -> str:
         return cause_of(observation, local.group.memory_max_bytes).message
     if code == SIGNAL_EXIT_BASE + signal.SIGKILL:
         message = f"killed: did not stop within {format_duration(local.group.stop_timeout_ms)}"
+    elif code and not _is_signal(code):
+        message = f"stopped, exit code {code}"
+    elif local.task is not None and local.task.desired_reason and not local.open_requests:
+        message = f"stopped ({local.task.desired_reason.replace('_', ' ')})"
     else:
-        message = STOPPED if not code or _is_signal(code) else f"{STOPPED}, exit code {code}"
+        message = "stopped"
     if local.open_requests:
         message += (
             f"; {plural(local.open_requests, 'request')} still in progress at the stop signal"

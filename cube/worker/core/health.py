@@ -64,6 +64,10 @@ class CheckState(msgspec.Struct):
             return True
         return self.failures > 0 and (self.is_early or self.status is Health.UNKNOWN)
 
+    def describe_failure(self) -> str:
+        """Return a task's message such as `check http: status 500`."""
+        return f"check {self.spec.name}: {self.message}"
+
     def on_result(
         self, is_healthy: bool | None, message: str, now_ms: int, probe_start_ms: int
     ) -> None:

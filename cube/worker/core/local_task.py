@@ -170,9 +170,10 @@ class LocalTask:
         *,
         reason: str = "",
         message: str = "",
+        cause: str = "",
         **changes: object,
     ) -> None:
-        """Update the status to report for the task. Reason and message are cleared unless given."""
+        """Update the status to report. Reason, message and cause are cleared unless given."""
         is_image_checked = self.view.image_checked or IMAGE_CHECK in self.checks
         # Without this flag, the cluster ignores the health of a task that has no checks.
         has_own_health = (
@@ -185,7 +186,15 @@ class LocalTask:
             state=self.view.state if state is None else state,
             reason=reason,
             message=message,
+            cause=cause,
             **changes,
+        )
+
+    def amend_status(self, state: TaskState | None = None, **changes: object) -> None:
+        """Update the status to report, but keep its reason, message and cause."""
+        view = self.view
+        self.set_status(
+            state, reason=view.reason, message=view.message, cause=view.cause, **changes
         )
 
     def next_due_ms(self, *deadlines_ms: int | None) -> int | None:
@@ -219,6 +228,7 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
         oom_kills=task.oom_kills,
         reason=task.reason,
         message=task.message,
+        cause=task.cause,
         released=task.released,
         image_digest=task.image_digest,
         image_port=task.image_port,

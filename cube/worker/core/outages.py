@@ -18,7 +18,6 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.lifecycle import ENDED, Health, TaskState
-from cube.model.phrases import STOPPED
 from cube.model.reasons import TaskReason
 from cube.model.task import Task
 from cube.worker.core.local_task import LocalTask, Phase
@@ -89,7 +88,7 @@ def _while_ending(local: LocalTask, task: Task, step: StepContext) -> TaskReport
         view,
         state=local.end or TaskState.COMPLETED,
         reason=task.desired_reason or view.reason,
-        message=f"{STOPPED}; it will be removed once {local.driver} responds again",
+        message=f"stopped; it will be removed once {local.driver} responds again",
         exit_code=None,
         released=True,
     )

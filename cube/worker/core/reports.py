@@ -163,7 +163,8 @@ def _needs_report(local: LocalTask, state_index: int) -> bool:
 def _shorten(local: LocalTask) -> None:
     if len(local.view.message) > MESSAGE_CHARS_MAX:
         message = local.view.message[: MESSAGE_CHARS_MAX - 1] + "…"
-        local.view = msgspec.structs.replace(local.view, message=message)
+        cause = local.view.cause[:MESSAGE_CHARS_MAX]
+        local.view = msgspec.structs.replace(local.view, message=message, cause=cause)
 
 
 def is_reflected(task: Task, view: TaskReport) -> bool:

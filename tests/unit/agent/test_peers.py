@@ -25,7 +25,8 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.model.levels import LEVEL
-from cube.model.lifecycle import BRAKED, NodeStatus
+from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import NodeReason
 from cube.ports.cluster import BootstrapView, JoinRequest, LogRequest, MemberView
 from cube.ports.log import LogPosition, RaftRole
 from cube.ports.remote import Redirected
@@ -378,7 +379,7 @@ def test_node_warns_about_a_single_voter_a_disk_fault_and_unresponsive_peers() -
             await node.proposer.propose(c.RegisterNode(facts(name)))
         for name in ("n2", "n3"):
             body = c.SetNodeStatus(
-                healthy_status.term, NodeId(f"id-{name}"), NodeStatus.SUSPECT, BRAKED
+                healthy_status.term, NodeId(f"id-{name}"), NodeStatus.SUSPECT, NodeReason.BRAKED
             )
             await node.proposer.propose(body)
         brake = node.view.warnings()[-1]

@@ -100,7 +100,7 @@ async def test_image_signature_is_not_listed_as_an_image() -> None:
         ("shop/web@111111111111", [ONE]),
         ("shop/wob", "did you mean shop/web?"),
         ("shop/web:2", "tags of shop/web: 1"),
-        ("docker.io/api", "GET /v1/images lists them"),
+        ("docker.io/api", "cube image ls"),
     ],
 )
 async def test_an_image_is_found_by_name_tag_or_digest(name: str, digests: object) -> None:

@@ -321,9 +321,9 @@ async def test_down_node_is_shown_with_a_reason_and_its_tasks_are_shown_as_lost(
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         node_id = api.world.state.node_names["n2"]
-        api.world.do(c.SetNodeStatus(TERM, node_id, NodeStatus.DOWN, "no heartbeat"))
+        api.world.do(c.SetNodeStatus(TERM, node_id, NodeStatus.DOWN, "unplugged"))
         node: Json = await api.get("/v1/nodes/n2")
-        assert (node["status"], node["status_reason"]) == ("down", "no heartbeat")
+        assert (node["status"], node["status_reason"]) == ("down", "unplugged")
         assert node["tasks"] == 0
         listed: Json = await api.get("/v1/tasks")
         assert [(t["id"], t["state"]) for t in listed["items"]] == [

@@ -112,7 +112,7 @@ async def test_push_warns_when_image_is_stored_on_only_one_node(
     api: Served, blobs: FakeBlobs
 ) -> None:
     response = await push(api.client, "web", "1", image(LAYER_1))
-    warning = '299 - "the image is on one node only: the cluster has only one node"'
+    warning = '299 - "only one node has a copy: the cluster has only one node"'
     assert response.headers["Warning"] == warning
     blobs.secured = Secured(2)
     assert "Warning" not in (await push(api.client, "web", "2", image(LAYER_2))).headers

@@ -13,8 +13,12 @@ import pytest
 from cube.cli.commands.debug_redaction import HIDDEN, Redactor, log_without_output, without_output
 from cube.jobfile.read import parse_toml
 from cube.jobfile.render import render
+from cube.model.ids import TaskId
+from cube.model.launch import Observation, RunState
 from cube.model.security.trust import ApiToken, JoinToken, format_api_token, format_join_token
 from cube.ports.diagnosis import Diagnosis
+from cube.worker.core.endings import cause_of
+from cube.worker.core.health import image_check
 from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
 from tests.support.command_line import cube
@@ -181,6 +185,19 @@ def test_debug_bundle_redacts_env_values_unless_they_are_common_words_ports_or_p
 def test_debug_bundle_redacts_task_output_in_nested_json_fields(start: str) -> None:
     tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
     assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]
+
+
+def test_debug_bundle_recognizes_task_output_as_the_worker_words_it() -> None:
+    check = image_check()
+    check.message = "hunter2"
+    messages = [check.describe_failure()]
+    for code in (127, 137):
+        ended = Observation(
+            task_id=TaskId("t"), attempt=1, state=RunState.EXITED, exit_code=code, reason="hunter2"
+        )
+        messages.append(cause_of(ended).message)
+    assert all("hunter2" in message for message in messages)
+    assert "hunter2" not in str(without_output(messages))
 
 
 def test_debug_bundle_redacts_the_output_of_a_hook_in_the_log() -> None:

@@ -18,7 +18,8 @@ from cube.model import commands as c
 from cube.model.finding_records import FindingCode
 from cube.model.findings import Finding, describe
 from cube.model.job import VolumeOptions
-from cube.model.lifecycle import BRAKED, LEFT_BEHIND, NodeStatus
+from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import NodeReason
 from cube.model.security.apps import App
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
@@ -292,7 +293,9 @@ def test_restored_cluster_does_not_count_on_the_old_nodes() -> None:
     world = shop(max_loss_ms=90_000)
     copy_to_n1(world)
     for name in ("n1", "n2"):
-        world.do(c.SetNodeStatus(TERM, node_id(world, name), NodeStatus.DOWN, LEFT_BEHIND))
+        world.do(
+            c.SetNodeStatus(TERM, node_id(world, name), NodeStatus.DOWN, NodeReason.LEFT_BEHIND)
+        )
     assert "cube node rm n2" in warning(world)
     assert "comes back" not in warning(world) and "cube volume failover" not in warning(world)
 
@@ -472,7 +475,9 @@ async def test_failovers_of_a_removed_job_can_still_be_acknowledged_one_by_one()
 async def test_node_rm_asks_about_diverged_data_when_too_many_nodes_are_silent(api: Served) -> None:
     copy_to_n1(api.world)
     fail_over(api.world)
-    api.world.do(c.SetNodeStatus(TERM, node_id(api.world, "n2"), NodeStatus.SUSPECT, BRAKED))
+    api.world.do(
+        c.SetNodeStatus(TERM, node_id(api.world, "n2"), NodeStatus.SUSPECT, NodeReason.BRAKED)
+    )
     done = await cube(api, "node rm n2")
     assert done.code == USAGE and "the only copy of the writes" in done.err, done.err
     assert "n2" in api.world.state.node_names
@@ -513,14 +518,14 @@ async def test_job_status_shows_the_standby_and_failover_warnings_of_that_job(ap
     assert "! " not in await status("blog")
 
 
-async def test_node_that_is_down_shows_since_when_instead_of_its_first_silence(api: Served) -> None:
+async def test_node_that_is_down_shows_since_when(api: Served) -> None:
     world = api.world
-    world.do(c.SetNodeStatus(TERM, node_id(world, "n2"), NodeStatus.DOWN, "no heartbeat for 5s"))
+    world.do(c.SetNodeStatus(TERM, node_id(world, "n2"), NodeStatus.DOWN, NodeReason.SILENT))
     since = format_time(world.now_ms)
     world.now_ms += 600_000
     world.do(c.SetNodeStatus(TERM, node_id(world, "n1"), NodeStatus.READY))
     for text in (repr(explain(world.state, world.now_ms, "shop")), await api.get("/v1/nodes/n2")):
-        assert f"no heartbeat; marked down at {since}" in str(text) and "for 5s" not in str(text)
+        assert f"no heartbeat; marked down at {since}" in str(text)
 
 
 @pytest.mark.parametrize("options", ["", "--yes", "--node n2 --yes"])

@@ -68,7 +68,7 @@ def test_piped_table_keeps_empty_columns(capsys: pytest.CaptureFixture[str]) -> 
 @pytest.mark.parametrize(
     ("state", "desired", "reason", "message", "expected"),
     [
-        ("completed", "stop", "scale_down", "killed by signal 15", "stopped (scale down)"),
+        ("completed", "stop", "scale_down", "", "stopped (scale down)"),
         ("completed", "stop", "", "stopped", "stopped"),
         ("completed", "stop", "drain", "killed: did not stop within 10s",
          "killed: did not stop within 10s"),

@@ -17,7 +17,7 @@ from cube.cli.exits import CommandError
 from cube.cli.target import LOCAL_CONTEXT, choose, credentials, learn
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
-from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA, NoAgent
+from cube.client.errors import NoAgent, Unreachable
 from tests.fakes.served import served
 from tests.support.command_line import cube_alone
 from tests.support.ports import free_port
@@ -141,10 +141,10 @@ def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_give
         ("connection refused", False, "cube dev"),
         ("connection refused", False, "cube host add"),
         ("connection refused", True, "cube context show"),
-        (SPEAKS_TLS, True, "cube login 10.0.0.1:7701"),
-        (UNKNOWN_CA, True, "cube --cacert FILE"),
-        (RAFT, True, "10.0.0.1:7700    the default API port"),
-        (NO_HTTPS, True, "cube --addr http://10.0.0.1:7701"),
+        (Unreachable.SPEAKS_TLS, True, "cube login 10.0.0.1:7701"),
+        (Unreachable.UNKNOWN_CA, True, "cube --cacert FILE"),
+        (Unreachable.RAFT, True, "10.0.0.1:7700    the default API port"),
+        (Unreachable.NO_HTTPS, True, "cube --addr http://10.0.0.1:7701"),
     ],
 )
 def test_connection_error_suggests_the_dev_command_only_if_no_address_was_given(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.runtime.watchdog import is_ready, notify_service_manager, status_line
+from cube.agent.runtime.watchdog import notify_service_manager, service_status
 from cube.host.service_manager import ServiceManager
 from tests.fakes.cluster import FakeCluster
 from tests.support.builders import World
@@ -20,7 +21,7 @@ from tests.support.builders import World
 class Agent:
     def __init__(self) -> None:
         self.listens = asyncio.Event()
-        self.status_line = "this node is starting"
+        self.service_status = {"STATUS": "this node is starting"}
         self.raft_turns: int | None = None
 
 
@@ -98,14 +99,14 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(
     assert await next_message() == "READY=1"
     assert await next_message() == "STATUS=this node is starting"
     await beats(3)  # the Raft thread has not started yet
-    agent.raft_turns, agent.status_line = 7, "node n1 is ready"
+    agent.raft_turns, agent.service_status = 7, {"STATUS": "node n1 is ready"}
     # these messages are the last watchdog ping and the new status
     messages = [await next_message() for _ in range(2)]
     while "STATUS=node n1 is ready" not in messages:
         messages.append(await next_message())
     # The Raft thread's loop counter now stays at 7, as if the thread had stalled. At most one more
     # watchdog ping may follow, because the counter has just increased.
-    agent.status_line = "the first sentence after it"
+    agent.service_status = {"STATUS": "the first sentence after it"}
     while await next_message() != "STATUS=the first sentence after it":
         pass
     notify_socket.settimeout(0.3)
@@ -121,6 +122,9 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(
 
 def test_service_status_reflects_readiness_and_loss_of_leader() -> None:
     cluster = FakeCluster(World())
-    assert is_ready(status_line(cluster, "n1"))
+    assert service_status(cluster, "n1") == {"STATUS": "node n1 is ready", "ERRNO": "0"}
     cluster.leader = None
-    assert status_line(cluster, "n1") == "this node has no contact with a leader"
+    assert service_status(cluster, "n1") == {
+        "STATUS": "this node has no contact with a leader",
+        "ERRNO": str(errno.EAGAIN),
+    }

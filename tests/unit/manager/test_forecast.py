@@ -27,7 +27,8 @@ from cube.model.job import (
     PortSpec,
     VolumeOptions,
 )
-from cube.model.lifecycle import BRAKED, NodeStatus
+from cube.model.lifecycle import NodeStatus
+from cube.model.reasons import NodeReason
 from cube.model.resources import Resources
 from cube.model.views.forecast import GroupForecastView, HostForecastView
 from tests.fakes.scheduler_cluster import Cluster, web
@@ -171,7 +172,9 @@ def test_mass_failure_delays_replacements_or_prevents_them() -> None:
         cluster.down(name)
     assert fate(cluster).back_after_ms == 60_000 + 2_000
     for name in "de":
-        cluster.do(c.SetNodeStatus(cluster.term, cluster.node(name), NodeStatus.SUSPECT, BRAKED))
+        cluster.do(
+            c.SetNodeStatus(cluster.term, cluster.node(name), NodeStatus.SUSPECT, NodeReason.BRAKED)
+        )
     assert "more than half" in fate(cluster).reason
 
 

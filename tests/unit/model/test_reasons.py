@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.encoding import codec
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.reasons import (
+    NodeReason,
     StopReason,
     TaskReason,
-    cause_in,
-    gave_up,
-    restarted,
-    restarting,
     stop_reason_of,
     task_reason_of,
 )
@@ -98,11 +93,10 @@ def test_stop_reason_in_the_state_is_saved_and_restored_as_a_string() -> None:
     assert (restored.tasks[task.id], dump(restored)) == (task, saved)
 
 
-@given(st.text(max_size=40), st.integers(0, 10**7), st.integers(1, 10**6))
-def test_exit_cause_can_be_extracted_from_a_task_restart_message(
-    cause: str, delay_ms: int, attempt: int
-) -> None:
-    assert cause_in(restarting(f"x{cause}", delay_ms, attempt)) == f"x{cause}"
-    assert cause_in(gave_up(f"x{cause}", attempt, delay_ms)) == f"x{cause}"
-    assert cause_in(restarted(f"x{cause}")) == f"x{cause}"
-    assert cause_in("exited with code 1; attempt 2 in 1.0 s") == "exited with code 1"
+def test_node_reasons_keep_the_spelling_that_earlier_releases_store() -> None:
+    assert {reason.value for reason in NodeReason} >= {
+        "its agent is silent, but its tasks still answer",
+        "it was down, and its tasks run",
+        "left behind when the cluster was recovered",
+        "looks down, and so do too many others at once: its tasks are not replaced",
+    }

@@ -12,6 +12,7 @@ from cube.model.job import DriverName, PortSpec, Protocol
 from cube.model.network.addressing import NetworkSettings
 from cube.model.restarts import AnnounceRestart
 from cube.network.network_loop import READY_TIMEOUT_S
+from cube.ports.host_ports import PortUser
 from tests.fakes.mesh_cluster import ON, container
 from tests.fakes.network import World, networked, switched
 from tests.support.builders import group, job
@@ -176,7 +177,7 @@ def test_port_used_by_another_program_is_not_published() -> None:
         machine.submit(job("front", {"web": web}))
         machine.place("front", "web", (0, "a", ()))
         world = World(machine)
-        world.ports.taken = {22: "nginx (pid 812)"}
+        world.ports.taken = {22: PortUser("nginx", 812)}
         await bring_network_up(world)
         assert [port.port for port in world.host.applied[-1].published] == [80]
         assert world.ports.held == {(Protocol.TCP, 80)}
@@ -223,7 +224,7 @@ def test_loopback_port_is_forwarded_only_if_no_other_program_uses_it() -> None:
         machine.submit(job("front", {"web": container(ports=ports)}))
         machine.run("front", "web", "a", state="scheduled")
         world = World(machine)
-        world.ports.taken = {6379: "redis-server (pid 812)"}
+        world.ports.taken = {6379: PortUser("redis-server", 812)}
         await bring_network_up(world)
         assert [port.port for port in world.host.applied[-1].loopback_ports] == [5432]
         assert world.ports.held == {(Protocol.TCP, 5432)}
@@ -273,7 +274,7 @@ def test_port_used_by_another_program_is_not_published_even_if_an_old_task_uses_
         machine.submit(job("front", {"thief": thief}))
         machine.run("front", "thief", "a")
         world = World(machine)
-        world.ports.taken = {22: "sshd (pid 812)"}
+        world.ports.taken = {22: PortUser("sshd", 812)}
         await bring_network_up(world)
         assert world.host.applied[-1].published == ()
         assert bool(world.host.applied[-1].process_ports) is (state == "running")

@@ -18,8 +18,9 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import DriverName, PortSpec
 from cube.model.launch import DriverInfo
-from cube.model.lifecycle import ANSWERING, INTERRUPTED, GossipStatus, NodeStatus
+from cube.model.lifecycle import INTERRUPTED, GossipStatus, NodeStatus
 from cube.model.network.addressing import gateway, task_address
+from cube.model.reasons import NodeReason
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.standbys import MISSED_ROUNDS_MAX
 from cube.model.storage.streams import RecordStream, StreamStep
@@ -171,7 +172,7 @@ async def test_node_that_gossip_suspects_gets_traffic_only_while_its_tasks_answe
 
 @pytest.mark.parametrize(
     ("reason", "after_ms", "expected"),
-    [(ANSWERING, 60_000, []), ("", 1_000, []), ("", 3_000, ["node_silent"])],
+    [(NodeReason.ANSWERING, 60_000, []), ("", 1_000, []), ("", 3_000, ["node_silent"])],
 )
 def test_silent_node_is_a_problem_only_if_its_tasks_do_not_answer(
     reason: str, after_ms: int, expected: list[str]

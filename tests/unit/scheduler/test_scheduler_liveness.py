@@ -11,7 +11,8 @@ import pytest
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
-from cube.model.lifecycle import ANSWERING, BRAKED, REVIVED, GossipStatus, NodeStatus
+from cube.model.lifecycle import GossipStatus, NodeStatus
+from cube.model.reasons import NodeReason
 from cube.model.storage.standbys import Standby
 from cube.scheduler.liveness import (
     GOSSIP_LAG_MS,
@@ -60,7 +61,7 @@ class World:
         for node_id, status, reason in verdict.changes:
             before = self.nodes[node_id]
             assert (before.status, before.status_reason) != (status, reason)
-            assert before.status is not status or {BRAKED, ANSWERING} & {
+            assert before.status is not status or {NodeReason.BRAKED, NodeReason.ANSWERING} & {
                 before.status_reason,
                 reason,
             }
@@ -107,7 +108,7 @@ def test_node_whose_tasks_answer_keeps_them_for_a_minute_but_not_for_ever(
     world.kill(1)
     world.answer(1, 65, is_complete=is_complete)
     assert world.status(1) is SUSPECT
-    assert (world.nodes[NodeId("id-n1")].status_reason == ANSWERING) is is_complete
+    assert (world.nodes[NodeId("id-n1")].status_reason == NodeReason.ANSWERING) is is_complete
     world.answer(1, 10, is_complete=is_complete)
     assert world.status(1) is DOWN
 
@@ -120,9 +121,9 @@ def test_resumed_agent_is_no_problem_while_its_first_heartbeat_is_due() -> None:
     world.gossip[node_id] = GossipStatus.ALIVE
     del world.signs[node_id]
     world.run(2_000)
-    assert world.nodes[node_id].status_reason == ANSWERING
+    assert world.nodes[node_id].status_reason == NodeReason.ANSWERING
     world.run(60_000)
-    assert world.nodes[node_id].status_reason != ANSWERING
+    assert world.nodes[node_id].status_reason != NodeReason.ANSWERING
 
 
 @pytest.mark.parametrize("gossip", [GossipStatus.DEAD, GossipStatus.SUSPECT])
@@ -133,7 +134,7 @@ def test_resumed_agent_is_no_problem_while_gossip_lags_behind(gossip: GossipStat
     world.answer(1, 20)
     world.beating.add(node_id)
     world.run(2_000)
-    assert world.nodes[node_id].status_reason == ANSWERING
+    assert world.nodes[node_id].status_reason == NodeReason.ANSWERING
     world.gossip[node_id] = GossipStatus.ALIVE
     world.run(250)
     assert world.status(1) is READY
@@ -147,7 +148,7 @@ def test_host_that_dies_after_its_agent_is_down_one_grace_period_after_its_last_
     world.answer(1, 1, is_complete=False)
     world.run(8_000)
     assert world.status(1) is SUSPECT
-    assert world.nodes[NodeId("id-n1")].status_reason != ANSWERING
+    assert world.nodes[NodeId("id-n1")].status_reason != NodeReason.ANSWERING
     world.run(1_000)
     assert world.status(1) is DOWN
 
@@ -195,7 +196,7 @@ def test_node_revived_by_a_task_report_is_not_marked_down_while_gossip_reports_i
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.ALIVE)
     world.run(HEARD_BY_GOSSIP_ONLY_MS)
-    world.set(1, SUSPECT, REVIVED)
+    world.set(1, SUSPECT, NodeReason.REVIVED)
     world.run(HEARD_BY_GOSSIP_ONLY_MS)
     assert world.status(1) is SUSPECT
     world.kill(1)

@@ -12,9 +12,10 @@ from cube.model.cluster import Node, port_key
 from cube.model.entry_nodes import Obstacle, entry_nodes, obstacles, public_addresses
 from cube.model.ids import NodeId
 from cube.model.job import Protocol
-from cube.model.lifecycle import BRAKED, Desired, Health, NodeStatus, TaskState
+from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh, PathReport
 from cube.model.network.ingress import FORWARDED_PORT
+from cube.model.reasons import NodeReason
 from cube.model.restarts import Shutdown
 from cube.sites.core.balancer_config import wants_visitors
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
@@ -35,7 +36,7 @@ def taken(port: int) -> dict[str, Any]:
         (taken(8080), {}, None),
         ({"status": NodeStatus.DOWN}, {}, Obstacle.DOWN),
         ({"status": NodeStatus.LEFT}, {}, Obstacle.DOWN),
-        ({"status": NodeStatus.SUSPECT, "status_reason": BRAKED}, {}, Obstacle.DOWN),
+        ({"status": NodeStatus.SUSPECT, "status_reason": NodeReason.BRAKED}, {}, Obstacle.DOWN),
         ({"shutdown": Shutdown()}, {}, Obstacle.DOWN),
         ({"status": NodeStatus.DOWN, "drain_deadline_ms": 1}, {}, Obstacle.DOWN),
         ({"drain_deadline_ms": 1}, {}, Obstacle.DRAINED),

@@ -15,10 +15,11 @@ from cube.model.diagnostics.site_names import reaches, site_findings, site_forec
 from cube.model.dns import DnsError, DnsFailure, Record, RecordType, TakeOverRecords
 from cube.model.findings import describe
 from cube.model.ids import NodeId
-from cube.model.lifecycle import BRAKED, Health
+from cube.model.lifecycle import Health
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.network.lookups import Destination, Lookup, RecordLookups
 from cube.model.outcome import Rejected
+from cube.model.reasons import NodeReason
 from cube.sites.core.record_status import name_views, record_findings
 from cube.statemachine.snapshot import dump, load
 from tests.fakes.dns_cluster import (
@@ -118,7 +119,7 @@ async def test_address_of_a_dead_node_is_gone_within_two_seconds(has_new_leader:
 async def test_nodes_that_fail_together_are_removed_although_their_tasks_stay() -> None:
     world = await started()
     for node in ("n1", "n2"):
-        world.set_status(node, "suspect", BRAKED)
+        world.set_status(node, "suspect", NodeReason.BRAKED)
     await world.run_for(2)
     assert world.addresses() == [A3]
 

@@ -9,8 +9,9 @@ from cube.model.events import NodeEvent
 from cube.model.ids import NodeId
 from cube.model.job import OnPartition
 from cube.model.launch import STATE_FACT
-from cube.model.lifecycle import BRAKED, NodeStatus
+from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
+from cube.model.reasons import NodeReason
 from cube.model.resources import Resources
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import nodes as nodes_module
@@ -200,7 +201,9 @@ def test_drain_deadline_uses_the_clock_of_the_leader_and_a_drain_can_be_cancelle
     assert machine.state.nodes[N1].accepts_tasks
 
 
-@pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
+@pytest.mark.parametrize(
+    ("reason", "later_ms"), [("no heartbeat for 3s", 0), (NodeReason.BRAKED, 1_000)]
+)
 def test_mass_failure_updates_the_status_timestamp_of_a_suspect_node(
     reason: str, later_ms: int
 ) -> None:
@@ -233,7 +236,7 @@ def test_node_cannot_be_removed_while_a_singleton_task_may_still_run_on_it() -> 
 
 def test_node_kept_suspect_instead_of_down_during_a_mass_failure_can_be_removed() -> None:
     machine = Machine("n1", "n2")
-    machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, BRAKED))
+    machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, NodeReason.BRAKED))
     assert machine.do(c.RemoveNode(N1)) == Done()
     assert N1 not in machine.state.nodes
 

@@ -9,6 +9,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchPort
+from cube.ports.host_ports import PortUser
 from cube.worker.port_checks import PortTests
 from tests.fakes.network import FakePorts
 
@@ -38,7 +39,7 @@ class Engine:
         return self.publishers.get(port, "")
 
 
-def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTests:
+def ports_of(taken: dict[int, PortUser], publishers: dict[int, str] | None) -> PortTests:
     ports = FakePorts()
     ports.taken = taken
     return PortTests(ports, {"docker": Engine(publishers)})  # type: ignore[dict-item]
@@ -47,16 +48,16 @@ def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTe
 @pytest.mark.parametrize(
     ("taken", "publishers", "expected"),
     [
-        ({53: "dnsmasq (pid 7)"}, {}, "udp port 53 on 10.0.0.1 is in use by dnsmasq (pid 7)"),
-        ({8080: "docker-proxy (pid 9)"}, {8080: "container old"},
+        ({53: PortUser("dnsmasq", 7)}, {}, "udp port 53 on 10.0.0.1 is in use by dnsmasq (pid 7)"),
+        ({8080: PortUser("docker-proxy", 9)}, {8080: "container old"},
          "tcp port 8080 on 10.0.0.1 is in use by container old"),
-        ({8080: "docker-proxy (pid 9)"}, None,
+        ({8080: PortUser("docker-proxy", 9)}, None,
          "tcp port 8080 on 10.0.0.1 is in use by docker-proxy (pid 9)"),
-        ({8080: ""}, {}, "tcp port 8080 on 10.0.0.1 is in use"),
+        ({8080: PortUser()}, {}, "tcp port 8080 on 10.0.0.1 is in use"),
     ],
 )  # fmt: skip
 async def test_port_in_use_error_names_the_process_or_container(
-    taken: dict[int, str], publishers: dict[int, str] | None, expected: str
+    taken: dict[int, PortUser], publishers: dict[int, str] | None, expected: str
 ) -> None:
     with pytest.raises(DriverFailed) as caught:
         await ports_of(taken, publishers).check(LAUNCH, "docker")

@@ -60,24 +60,24 @@ def test_process_using_a_port_is_named_without_its_command_line_arguments(
     pid = stranger.process.pid
     name = Path(f"/proc/{pid}/comm").read_text().strip()
     expected = f"{name} (pid {pid})"
-    assert user_of(HERE, stranger.tcp, Protocol.TCP) == expected
-    assert user_of("10.0.0.1", stranger.udp, Protocol.UDP) == expected
-    assert user_of(HERE, stranger.both, Protocol.TCP) == expected
-    assert user_of("host.example", stranger.tcp, Protocol.TCP) == expected
+    assert str(user_of(HERE, stranger.tcp, Protocol.TCP)) == expected
+    assert str(user_of("10.0.0.1", stranger.udp, Protocol.UDP)) == expected
+    assert str(user_of(HERE, stranger.both, Protocol.TCP)) == expected
+    assert str(user_of("host.example", stranger.tcp, Protocol.TCP)) == expected
 
 
 def test_process_using_the_port_on_another_address_or_protocol_is_not_reported(
     stranger: OtherProgram,
 ) -> None:
-    assert user_of("10.0.0.1", stranger.tcp, Protocol.TCP) == ""
-    assert user_of(HERE, stranger.tcp, Protocol.UDP) == ""
+    assert str(user_of("10.0.0.1", stranger.tcp, Protocol.TCP)) == ""
+    assert str(user_of(HERE, stranger.tcp, Protocol.UDP)) == ""
 
 
 def test_task_using_a_port_is_identified_by_its_sanitized_name() -> None:
     program = OtherProgram(CUBE_TASK_NAME="shop.web.0\x1b[2J")
     try:
         expected = f"task shop.web.0?[2J (pid {program.process.pid})"
-        assert user_of(HERE, program.tcp, Protocol.TCP) == expected
+        assert str(user_of(HERE, program.tcp, Protocol.TCP)) == expected
     finally:
         program.end()
 
@@ -86,9 +86,9 @@ def test_port_owner_lookup_falls_back_to_the_unix_user_if_the_process_is_not_fou
     stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_users, "SCANNED_FILES_MAX", 0)
-    assert user_of(HERE, stranger.tcp, Protocol.TCP).startswith("a program run by ")
+    assert str(user_of(HERE, stranger.tcp, Protocol.TCP)).startswith("a program run by ")
 
 
 def test_port_used_by_the_agent_itself_is_reported_as_such() -> None:
     with socket.create_server((HERE, 0)) as server:
-        assert user_of(HERE, server.getsockname()[1], Protocol.TCP) == "this node's agent"
+        assert str(user_of(HERE, server.getsockname()[1], Protocol.TCP)) == "this node's agent"

@@ -19,14 +19,7 @@ from cube.model.ids import CommandId, NodeId
 from cube.model.levels import LOCK_OUT_LEVEL
 from cube.model.network.ingress import DASHBOARD_HEADER
 from cube.model.outcome import Rejected
-from cube.model.security.trust import (
-    FIRST_OPERATOR,
-    RESTORED_OPERATOR,
-    ApiToken,
-    TokenRole,
-    format_api_token,
-    secret_hash,
-)
+from cube.model.security.trust import ApiToken, NodeToken, TokenRole, format_api_token, secret_hash
 from cube.model.stolen_credentials import exposed
 from cube.model.views.access import TokenMade
 from cube.model.views.theft import RecentNodeView, TheftView
@@ -35,9 +28,6 @@ RECENT_MS = 30 * 86_400_000
 # The caller's new token is derived from the old one, which the thief may know, and from the
 # idempotency key. The key must therefore be too long to guess.
 IDEMPOTENCY_KEY_CHARS_MIN = 16
-# These tokens are saved in a node's data directory. The state does not record which node holds each
-# token, so all of them are treated as stolen.
-_ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
 
 
 def is_done(call: Call) -> bool:
@@ -77,7 +67,8 @@ async def lock_out(
         token = successor_of(call.request)
     elif call.api.access.tokens:
         tokens = before.trust.tokens.values() if keep_tokens else ()
-        keep = sorted(record.id for record in tokens if record.description not in _ON_A_NODE)
+        # The state does not record which node holds a NodeToken, so all of them count as stolen.
+        keep = sorted(record.id for record in tokens if record.description not in tuple(NodeToken))
         if call.identity.token_id not in keep:
             token = successor_of(call.request) or call.api.tokens.api_token(None)
         command = c.LockOut(

@@ -18,7 +18,6 @@ from cube.model import commands, exposure
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentAction, deployment_id, parse_deployment_id
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.phrases import listing_hint
 from cube.model.task import Task
 from cube.model.views.answers import Page
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView
@@ -92,7 +91,7 @@ def find_deployment(state: ClusterState, reference: str) -> tuple[Job, Deploymen
     name, version = parsed if parsed is not None else (reference, 0)
     job = state.job_named(name)
     if job is None:
-        hint = did_you_mean(name, state.job_names) or listing_hint("deployments")
+        hint = did_you_mean(name, state.job_names) or "cube deployment ls"
         raise Problem("not_found", f"there is no deployment {shown(reference)}", hint=hint)
     for deployment in reversed(job.deployments):
         if version in (0, deployment.version):

@@ -51,7 +51,7 @@ from cube.scheduler.peer_moves import majority_at_risk
 from cube.scheduler.volume_drains import possible_moves
 from cube.scheduler.why.shared_hosts import shared_after
 from cube.scheduler.why.standbys import reopening_commands
-from cube.statemachine.handlers.volume_operations import TAKES_NO_TASKS, refusal
+from cube.statemachine.handlers.volume_operations import refusal
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.core.owners import changed_owners
 
@@ -71,8 +71,10 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     # The client sent no body, so do not report an invalid one.
     if rejection.reason is RejectReason.INVALID:
         raise Problem("refused", problem.detail, hint="cube volume ls")
-    if rejection.message.endswith(TAKES_NO_TASKS):
-        problem.hint = "\n".join(reopening_commands(state.nodes[request.target]))
+    target = state.nodes.get(request.target)
+    runs_tasks = request.kind is not OperationKind.BACKUP and not request.as_name
+    if runs_tasks and target and target.status is NodeStatus.READY and not target.accepts_tasks:
+        problem.hint = "\n".join(reopening_commands(target))
     for other in state.storage.active():
         if any(other.uses(request.source, name) for name in request.names):
             problem.hint = f"wait for it, or stop it: cube volume cancel {request.names[0]}"

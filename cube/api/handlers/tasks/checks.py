@@ -18,7 +18,6 @@ from cube.model.diagnostics.checks import describe_check, target_of
 from cube.model.job import CheckSpec, GroupSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.listening import awaited_ports
-from cube.model.phrases import IMAGE_CHECK_FAILED
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
 from cube.model.views.tasks import CheckView
@@ -102,7 +101,7 @@ def _image_check_views(task: Task) -> tuple[CheckView, ...]:
     if task.health is Health.NONE:
         return ()
     passing = None if task.health is Health.UNKNOWN else task.health is Health.HEALTHY
-    answer = task.message.removeprefix(IMAGE_CHECK_FAILED) if passing is False else ""
+    answer = task.message if passing is False else ""
     view = CheckView(
         name=IMAGE_CHECK,
         type="image",

@@ -9,11 +9,10 @@ const AGAIN_MS = 1000;
 const TRIES = 120; // per purge; a volume cannot be deleted until its tasks have stopped
 
 const label = (item) => `${item.kind} ${item.name}${item.node && ` on ${item.node}`}`;
-const reason = (item) => item.kept.replaceAll("`", "");
 const belongings = (name) => api.get(`/v1/jobs/${name}/belongings?consistent=1`);
 
 const List = ({ title, items }) => items.length > 0 && html`<section aria-label=${title}><b>${title}</b><ul class="small">
-  ${items.map((item) => html`<li>${label(item)}${(item.kept || item.note) && html`<span class="soft">: ${reason(item) || item.note}</span>`}</li>`)}</ul></section>`;
+  ${items.map((item) => html`<li>${label(item)}${(item.kept || item.note) && html`<span class="soft">: ${item.kept || item.note}</span>`}</li>`)}</ul></section>`;
 
 // Return why the volume stays, or "" once it is gone. `budget.tries` is shared by all volumes.
 async function deleteVolume(name, item, budget) {
@@ -47,7 +46,7 @@ async function purge({ name, version, items }) {
   const { kept } = await api.post(`/v1/jobs/${name}/purge`, { version, keys: doomed.filter((item) => item.kind !== "volume").map((item) => item.key) });
   go("jobs");
   const left = doomed.filter((item) => kept.includes(item.key)).map((item) => `${label(item)}: it is now in use by something else`);
-  left.push(...items.filter((item) => item.unreachable).map((item) => `${label(item)}: ${reason(item)}`));
+  left.push(...items.filter((item) => item.unreachable).map((item) => `${label(item)}: ${item.kept}`));
   const budget = { tries: TRIES };
   if (volumes.length) {
     notice.value = { text: `Deleting the volumes of ${name} once its tasks have stopped. Keep this page open.` };

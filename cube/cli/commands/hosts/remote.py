@@ -66,7 +66,7 @@ def attempt(
         if done.returncode == ssh.EXIT_SSH:
             raise SshFailed(errors)
     except SshFailed as error:
-        hint = ssh_hint(destination.url, str(error))
+        hint = ssh_hint(destination.url, error.cause)
         raise CommandError(FAILED, f"cannot connect to {destination}", str(error), hint) from None
     except subprocess.TimeoutExpired:
         waited = format_duration(round(timeout_s * 1000))

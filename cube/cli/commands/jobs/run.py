@@ -42,8 +42,8 @@ from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
+from cube.model.diagnostics.explain import Obstacle
 from cube.model.origin import COMMAND
-from cube.model.phrases import MOVE_VOLUME
 from cube.model.views.jobs import JobChanged, JobView
 from cube.model.views.volumes import TakeoverView
 
@@ -364,8 +364,8 @@ def _offer_volume_moves(client: Client, job: JobView) -> None:
         offers = [
             explanation
             for explanation in client.why(job.name).explanations
-            if explanation.slots  # peers that share a host are among the job's risks
-            if any(hint.startswith(MOVE_VOLUME) for hint in explanation.suggestions)
+            if explanation.suggestions
+            if any(reason.code == Obstacle.CONSTRAINT for reason in explanation.reasons)
         ]
         print_explanations(offers, note)
 

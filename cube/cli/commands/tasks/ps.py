@@ -20,7 +20,6 @@ from cube.cli.output import (
 )
 from cube.client.client import Client
 from cube.model.parsing.addresses import join_address
-from cube.model.phrases import KILLED_BY, STOPPED
 from cube.model.units import plural
 from cube.model.views.jobs import JobView
 from cube.model.views.tasks import TaskView
@@ -154,6 +153,6 @@ def message_of(task: TaskView) -> str:
     """
     reason = task.reason.replace("_", " ")
     stopped_on_request = task.state == "completed" and task.desired != "run"
-    if stopped_on_request and task.message in ("", STOPPED, f"{KILLED_BY} 15"):
+    if stopped_on_request and not task.message:
         return clean(f"stopped ({reason})" if reason else "stopped")
     return clean(task.message or reason)

@@ -49,8 +49,8 @@ CONNECT_S = 5.0  # a listening engine accepts connections immediately
 FACTS_S = 60.0
 PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
-_NO_SOCKET = "socket not found; is Docker installed and running?"
-_REFUSED = "connection refused; the engine is not running"
+_NO_SOCKET = ("FileNotFoundError", "No such file or directory")
+_REFUSED = ("ConnectionRefusedError", "Connection refused")
 
 Client = docker.APIClient
 
@@ -87,6 +87,7 @@ class Engine:
         self._down = "not checked yet"
         self._probe: asyncio.Task[str] | None = None
         self._probed_at = 0.0
+        self.is_absent = False  # the last ping found nothing listening at the address
         self._lacks_runtime = False  # the engine answers pings even without containerd
         self._is_closed = False
         # Ids of the execs that this process manages. Any other exec with the agent's detach keys
@@ -262,8 +263,8 @@ class Engine:
         self.lose(client)
         return engine_down(reason)
 
-    def _ping_blocking(self) -> str:
-        """Ping the engine. Return "" on success, or the reason for the failure."""
+    def _ping_blocking(self) -> tuple[str, bool]:
+        """Ping the engine. Return why that failed (or ""), and whether the engine is absent."""
         client: Client | None = None
         try:
             client = self.client()
@@ -275,8 +276,8 @@ class Engine:
                 self._lacks_runtime = client.info().get("ContainerdCommit", {}).get("ID") == "N/A"
         except ENGINE_ERRORS as error:
             self.lose(client)
-            return describe(error)
-        return NO_RUNTIME if self._lacks_runtime else ""
+            return describe(error), _is_absent(error)
+        return (NO_RUNTIME if self._lacks_runtime else ""), False
 
     async def _ping(self) -> str:
         future = self._prober.submit(self._ping_blocking)
@@ -284,11 +285,11 @@ class Engine:
         try:
             # allow time for two requests, because connecting needs a request of its own
             async with asyncio.timeout(2 * timeout_s + 1):
-                reason = await asyncio.wrap_future(future)
+                reason, self.is_absent = await asyncio.wrap_future(future)
         except TimeoutError:
             # the event loop was slow, not the engine
             is_done = future.done() and not future.cancelled()
-            reason = future.result() if is_done else "not responding"
+            reason, self.is_absent = future.result() if is_done else ("not responding", False)
         self._probed_at = self._loop.time()
         if reason:
             self._failed(None, reason)
@@ -300,25 +301,24 @@ class Engine:
 
 def describe(error: BaseException) -> str:
     """Return a readable reason for a connection error, which the libraries wrap in many layers."""
-    text = str(error)
     if is_timeout(error):
         return "not responding (timed out)"
-    for phrase, meaning in (
-        ("FileNotFoundError", _NO_SOCKET),
-        ("No such file or directory", _NO_SOCKET),
-        ("PermissionError", "permission denied; add the agent's user to the docker group"),
-        ("Permission denied", "permission denied; add the agent's user to the docker group"),
-        ("Connection refused", _REFUSED),
-        ("ConnectionRefusedError", _REFUSED),
-    ):
-        if phrase in text or phrase == type(error).__name__:
-            return meaning
-    return shorten(text) or type(error).__name__
+    if _mentions(error, _NO_SOCKET):
+        return "socket not found; is Docker installed and running?"
+    if _mentions(error, ("PermissionError", "Permission denied")):
+        return "permission denied; add the agent's user to the docker group"
+    if _mentions(error, _REFUSED):
+        return "connection refused; the engine is not running"
+    return shorten(str(error)) or type(error).__name__
 
 
-def is_absent(reason: str) -> bool:
-    """Return True if a reason from describe() means that no engine listens at the address."""
-    return reason.endswith((_NO_SOCKET, _REFUSED))
+def _is_absent(error: BaseException) -> bool:
+    """Return True if a connection error means that no engine listens at the address."""
+    return not is_timeout(error) and _mentions(error, _NO_SOCKET + _REFUSED)
+
+
+def _mentions(error: BaseException, phrases: tuple[str, ...]) -> bool:
+    return any(phrase in f"{type(error).__name__} {error}" for phrase in phrases)
 
 
 def is_timeout(error: BaseException) -> bool:

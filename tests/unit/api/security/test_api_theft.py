@@ -23,7 +23,7 @@ from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import DASHBOARD_HEADER
 from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
-from cube.model.security.trust import FIRST_OPERATOR, TOKENS_MAX, TokenRole, parse_api_token
+from cube.model.security.trust import TOKENS_MAX, NodeToken, TokenRole, parse_api_token
 from cube.ports.cluster import Proposed
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, facts, job_spec
@@ -186,7 +186,7 @@ async def test_theft_during_a_rotation_is_followed_by_another(api: Served) -> No
 
 async def test_keep_tokens_revokes_only_the_tokens_stored_on_nodes(api: Served) -> None:
     stored = create_token(TokenRole.OPERATOR, id_="0000000f")
-    api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
+    api.world.do(msgspec.structs.replace(stored, description=NodeToken.FIRST_OPERATOR))
     for _attempt in range(2):
         assert (await remove(api, f"{REMOVE}&keep_tokens=1"))["theft"]["token"] is None
     assert set(api.world.state.trust.tokens) == {IDS["operator"], IDS["viewer"]}

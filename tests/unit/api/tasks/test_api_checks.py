@@ -97,4 +97,4 @@ async def test_task_details_include_the_result_of_the_docker_healthcheck_defined
         found = await api.get(f"/v1/tasks/{task.id}")
         [check] = found["checks"]
         assert (check["type"], check["passing"], check["every"]) == ("image", False, None)
-        assert check["answer"] == "curl -f localhost → exit code 7"
+        assert check["answer"] == message

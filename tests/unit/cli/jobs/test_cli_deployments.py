@@ -338,10 +338,7 @@ def test_deployment_failure_includes_a_hint_for_its_cause(
 
 
 def test_rollback_is_mentioned_only_once_in_the_error() -> None:
-    """The API rewords the part of the deployment's message that mentions the rollback. The CLI must
-    recognize and remove that wording, because it reports the rollback itself.
-    """
-    message = "j.g.0 failed: exited with code 3; rolled back to v1"
+    message = "j.g.0 failed: exited with code 3"
     with pytest.raises(CommandError) as raised:
         watch(Agent({"status": "rolled_back", "message": message}))
     assert str(raised.value) == "j v2 failed; rolled back to v1"

@@ -323,8 +323,8 @@ def problem(status: int, code: str, detail: str, hint: str = "") -> ApiProblem:
     return ApiProblem(view)
 
 
-def test_api_error_hint_is_translated_to_a_cli_command(capsys: pytest.CaptureFixture[str]) -> None:
-    code = report(problem(404, "not_found", "there is no job x", "GET /v1/jobs lists them"))
+def test_api_error_is_printed_with_its_hint(capsys: pytest.CaptureFixture[str]) -> None:
+    code = report(problem(404, "not_found", "there is no job x", "cube job ls"))
     assert code == 4
     assert capsys.readouterr().err == "error: there is no job x\n  try: cube job ls\n"
 
@@ -474,14 +474,16 @@ def test_failed_batch_job_lists_its_tasks_and_exit_codes(
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
     failed = msgspec.structs.replace(task(1, "failed", "exited with code 3"), exit_code=3)
-    stopped = msgspec.structs.replace(task(2, "failed", "gave up", desired="stop"), exit_code=4)
+    stopped = msgspec.structs.replace(
+        task(2, "failed", "exited with code 4", desired="stop"), exit_code=4
+    )
     client = BatchJobClient(clock, 1, [task(0, "completed"), failed, stopped], "failed")
     with pytest.raises(CommandError, match="j v1 failed") as raised:
         Watch(client=client, job="j", version=1, timeout_s=None).until_done()  # type: ignore[arg-type]
     assert raised.value.code == 1
     assert raised.value.why.splitlines() == [
         "j.g.1: failed, exited with code 3",
-        "j.g.2: failed, gave up (exit code 4)",
+        "j.g.2: failed, exited with code 4",
     ]
 
 

@@ -391,7 +391,10 @@ def test_why_command_reports_rolled_back_version_until_the_next_deployment() -> 
     cluster.now_ms += 300_000
     found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("rolled_back", ())
-    assert found.summary == "v2 failed 5m ago and was rolled back: exited (exit code 1)"
+    assert (
+        found.summary
+        == "v2 failed 5m ago and was rolled back: web.g.0 failed: exited (exit code 1)"
+    )
     assert found.suggestions == ("cube logs web --version 2",)
     cluster.submit(web(2, command=("good",)))
     cluster.roll()

@@ -8,7 +8,6 @@ from cube.model.ids import TaskId
 from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import INTERRUPTED, TaskState
-from cube.model.reasons import with_exit_code
 from cube.scheduler.restart import completed_by_itself, retry_at_ms
 from cube.worker.core.adopt import local_of
 from cube.worker.core.endings import cause_of
@@ -123,11 +122,6 @@ def test_only_exit_codes_in_the_signal_range_are_reported_as_signals(
         task_id=TaskId("t"), attempt=1, state=RunState.EXITED, exit_code=exit_code
     )
     assert cause_of(observation).message == message
-
-
-def test_exit_code_1_is_appended_to_a_message_that_mentions_port_8001() -> None:
-    assert with_exit_code("failed: port 8001", 1, "") == "failed: port 8001 (exit code 1)"
-    assert with_exit_code("exited with code 255", 255, "") == "exited with code 255"
 
 
 def test_batch_task_that_obeys_its_stop_signal_with_code_0_has_not_done_its_work() -> None:

@@ -17,6 +17,8 @@ from cube.model.job import (
 from cube.model.launch import RunState
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.resources import Resources
+from cube.ports.host_ports import PortUser
+from cube.scheduler.failures import failures_of
 from cube.worker.core.local_task import Phase
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.driver import FakeDriver, FakeHost
@@ -48,6 +50,7 @@ def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
         task = await world.until_state(id_, S.FAILED)
         assert (task.attempt, task.restarts, task.exit_code) == (4, 3, 3)
         assert task.message == "exited with code 3; gave up after 3 restarts in 10m"
+        assert [failure.message for failure in failures_of(task)] == ["exited with code 3"]
         assert world.starts(id_) == 4
         at_ms = {e.attempt: e.at_ms for e in task.history if e.state is S.RUNNING}
         gaps = [at_ms[n + 1] - at_ms[n] for n in (1, 2, 3)]
@@ -142,7 +145,7 @@ def test_crash_loop_produces_a_bounded_number_of_reports() -> None:
 
 def test_task_is_rejected_without_starting_when_its_port_is_in_use() -> None:
     async def scenario(world: World) -> None:
-        world.ports.taken[20_001] = "nginx (pid 812)"
+        world.ports.taken[20_001] = PortUser("nginx", 812)
         [id_] = world.run(host_ports=(20_001,), ports=PORTS)
         task = await world.until_state(id_, S.REJECTED)
         assert task.reason == "port_taken"
@@ -163,7 +166,7 @@ def test_ports_are_not_rechecked_when_an_earlier_start_may_have_succeeded() -> N
             env={"FAKE_START_BLOCK_MS": "100", "FAKE_START_ERROR": "engine_down:transient"},
         )
         await world.until(lambda: "retrying" in world.task(id_).message)
-        world.ports.taken[20_001] = "nginx (pid 812)"
+        world.ports.taken[20_001] = PortUser("nginx", 812)
         task = await world.until_state(id_, S.REJECTED)
         assert task.reason == "engine_down"
 
@@ -484,5 +487,6 @@ def test_restart_reason_is_reported_even_when_reports_are_merged() -> None:
         task = await world.until_state(id_, S.RUNNING, attempt=2)
         assert [entry.state for entry in task.history if entry.attempt == 2] == [S.RUNNING]
         assert (task.reason, task.message) == ("exited", "restarted: exited with code 3")
+        assert [failure.message for failure in failures_of(task)] == ["exited with code 3"]
 
     in_world(scenario, WorkerSettings(report_delay_ms=2_000))
