@@ -96,7 +96,7 @@ def _warning(secured: Secured) -> dict[str, str]:
     """
     if secured.copies >= COPIES:
         return {}
-    text = f"only one node has a copy: {secured.why}".replace('"', "'")
+    text = "only one node has a copy: " + secured.why.replace('"', "'")
     return {"Warning": f'299 - "{text.encode("ascii", "replace").decode()[:500]}"'}
 
 

@@ -231,7 +231,7 @@ class ExitTracker:
             cause = exit_cause_from_history(
                 await self._history_since(observation), observation, end.sent
             )
-            if cause != OUTSIDE:
+            if cause is not None:
                 return cause
         elif not end.by_others:
             return ""
@@ -290,10 +290,14 @@ def read_history(client: Client) -> EventHistory:
     )
 
 
-def exit_cause_from_history(history: EventHistory, observation: Observation, sent: int = 0) -> str:
+def exit_cause_from_history(
+    history: EventHistory, observation: Observation, sent: int = 0
+) -> str | None:
     """Return the external cause of an exit whose event this agent missed.
 
     Return "" if the task exited by itself. `sent` is the number of signals that this agent sent.
+
+    Return None if someone else sent a signal, which may have been a user or the engine.
     """
     end = End(observation.attempt, asked=sent)
     for event in history.events:
@@ -306,7 +310,7 @@ def exit_cause_from_history(history: EventHistory, observation: Observation, sen
     begins_ns = history.begins_ns
     is_same_engine = begins_ns is not None and begins_ns <= observation.started_at_ms * 10**6
     if is_same_engine or history.leaves_containers or history.is_full:
-        return OUTSIDE if end.by_others else ""
+        return None if end.by_others else ""
     return ENGINE
 
 

@@ -116,7 +116,7 @@ REBOOTED = msgspec.structs.replace(EXITED, interrupted=HOST)
 @pytest.mark.parametrize(
     ("client", "seen", "who"),
     [
-        (Client(OLDER, KILL, DIE), EXITED, OUTSIDE),
+        (Client(OLDER, KILL, DIE), EXITED, None),
         (Client(OLDER, DIE), EXITED, ""),
         (Client(DIE), EXITED, ""),
         # After a crash, the restarted engine stops any leftover containers.
