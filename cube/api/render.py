@@ -23,6 +23,7 @@ from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.published_records import is_published
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
+from cube.model.storage.stored_values import FROM_FILES, StoredKind
 from cube.model.views.cluster import (
     FloatingAddressView,
     GossipMemberView,
@@ -140,6 +141,23 @@ def version_view(state: ClusterState, job: Job, version: JobVersion) -> JobVersi
         version.digests,
         name_of(state, version.actor),
         tuple(exposure.notices(job.spec, version.spec, job.spelling)),
+        reverts=_reverted_secrets(state, job, version),
+        rollback_target=version is job.rollback_target,
+    )
+
+
+def _reverted_secrets(state: ClusterState, job: Job, target: JobVersion) -> tuple[str, ...]:
+    """Return a warning for each manually set secret that a rollback to `target` would revert."""
+    changed = (
+        state.stored.get(key)
+        for key, current in sorted(job.versions[-1].uses.items())
+        if 0 < target.uses.get(key, 0) < current
+    )
+    return tuple(
+        f"secret {stored.name} was changed manually since v{target.version}, and the tasks would "
+        "revert to its old value"
+        for stored in changed
+        if stored and stored.kind is StoredKind.SECRET and stored.newest.origin != FROM_FILES
     )
 
 

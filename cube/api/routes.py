@@ -154,7 +154,10 @@ _JOBS = (
         "POST", "/v1/jobs/{job}/scale", _DEPLOYER, _WRITE, jobs.scale_job, versioned=True,
         body=jobs.ScaleBody,
     ),
-    _route("POST", "/v1/jobs/{job}/restart", _DEPLOYER, _WRITE, jobs.restart_job, versioned=True),
+    _route(
+        "POST", "/v1/jobs/{job}/restart", _DEPLOYER, _WRITE, jobs.restart_job, "group",
+        versioned=True,
+    ),
     _route(
         "POST", "/v1/jobs/{job}/rollback", _DEPLOYER, _WRITE, jobs.roll_back_job, versioned=True,
         body=deployments.RollBackBody,

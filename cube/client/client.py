@@ -345,8 +345,8 @@ class Client(DnsClient, NotificationClient, VolumeClient):
         body = {"group": group, "count": count}
         return self._write_json("POST", _job(name, "/scale"), JobChanged, body)
 
-    def restart_job(self, name: str) -> JobChanged:
-        return self._write("POST", _job(name, "/restart"), JobChanged)
+    def restart_job(self, name: str, group: str = "") -> JobChanged:
+        return self._write("POST", _job(name, "/restart"), JobChanged, query=given(group=group))
 
     def roll_back(self, name: str, version: int | None = None) -> JobChanged:
         return self._write_json("POST", _job(name, "/rollback"), JobChanged, {"version": version})

@@ -249,6 +249,7 @@ class JobVersion(msgspec.Struct, frozen=True):
 
     - `stable`: True if the version has ever been healthy at its full task count.
     - `generation`: incremented by a restart; tasks of another generation are out of date.
+    - `group_restarts`: for each group that was restarted alone, the version that last did so.
     - `uses`: secret and config versions by StoredRef.key (0 means the newest at the time).
     - `reason`: why the version was created, if no user submitted it.
     - `digests`: image digests by reference, as first reported by a node unless pinned.
@@ -282,6 +283,11 @@ class JobVersion(msgspec.Struct, frozen=True):
     platforms: dict[str, tuple[str, ...]] = {}
     checkout: Checkout | None = None
     is_rollback: bool = False
+    group_restarts: dict[str, int] = {}
+
+    def generation_of(self, group: str) -> tuple[int, int]:
+        """Return a value that changes whenever the group is restarted, alone or with its job."""
+        return self.generation, self.group_restarts.get(group, 0)
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -381,6 +387,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         newest = self.deployments[-1] if self.deployments else None
         return newest if newest is not None and newest.version == self.version else None
 
+    @property
+    def rollback_target(self) -> JobVersion | None:
+        """Return the last healthy version before the newest, or else the previous one, if any."""
+        return max(self.versions[:-1], key=lambda old: (old.stable, old.version), default=None)
+
     def is_gated(self, group: str) -> bool:
         """Return True if the group's rollout is waiting for its canaries to be promoted."""
         newest = self.deployment
@@ -423,14 +434,16 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     def same_container(self, group: str, version: int, other: int) -> bool:
         """Return True if the group's tasks can move between the two versions without a restart."""
         return version == other or (
-            not self.was_restarted(version, other)
+            not self.was_restarted(group, version, other)
             and self.same_but_restarted(group, version, other)
         )
 
-    def was_restarted(self, version: int, other: int) -> bool:
-        """Return True if `cube restart` separates the two versions."""
+    def was_restarted(self, group: str, version: int, other: int) -> bool:
+        """Return True if a restart of the group separates the two versions."""
         old, new = self.entry_of(version), self.entry_of(other)
-        return old is not None and new is not None and old.generation != new.generation
+        if old is None or new is None:
+            return False
+        return old.generation_of(group) != new.generation_of(group)
 
     def same_but_restarted(self, group: str, version: int, other: int) -> bool:
         """Return True if the group's containers are alike in the two versions."""

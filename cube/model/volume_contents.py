@@ -134,7 +134,7 @@ def is_resumable(job: Job, task: Task, version: int) -> bool:
     was_paused = (
         task.stop_reason is StopReason.JOB_STOPPED
         or task.reason == PARTITIONED
-        or job.was_restarted(task.version, version)
+        or job.was_restarted(task.group, task.version, version)
     )
     has_container = task.driver == DriverName.DOCKER and (bool(task.handle) or task.attempt > 1)
     is_alike = job.same_but_restarted(task.group, task.version, version)

@@ -129,6 +129,17 @@ async def test_editing_env_variable_in_dashboard_creates_job_version_that_can_be
         await expect(versions).to_contain_text("v3")
 
 
+async def test_rollback_dialog_warns_that_a_secret_would_revert(tmp_path: Path) -> None:
+    world = sample.calm()
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        await api.client.put("/v1/secrets/pin", json={"value": "first"})
+        world.submit(job_spec("vault", web={"env": {"PIN": {"secret": "pin"}}}))
+        await api.client.put("/v1/secrets/pin", json={"value": "rotated"})
+        page = await browser.open(f"http://{api.address}/ui/jobs/vault")
+        await page.get_by_role("button", name="Roll back to this version").click()
+        await expect(page.locator("dialog")).to_contain_text("secret pin was changed manually")
+
+
 async def test_drain_dialog_shows_a_preview_of_what_the_drain_will_do(tmp_path: Path) -> None:
     world = sample.calm()
     async with open_dashboard(world, tmp_path) as (api, browser):

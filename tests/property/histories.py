@@ -621,7 +621,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
                 count=st.integers(0, 5),
             ),
         ),
-        st.builds(c.RestartJob, NAMES, expected, st.booleans()),
+        st.builds(c.RestartJob, NAMES, expected, st.booleans(), st.just("") | GROUPS),
         st.builds(c.SteerDeployment, NAMES, st.integers(1, 3), st.sampled_from(DeploymentAction)),
         *(st.builds(kind, NAMES) for kind in (c.StopJob, c.StartJob, c.DeleteJob, c.TriggerJob)),
         st.builds(c.PurgeJob, NAMES, st.integers(0, 2)),

@@ -55,11 +55,14 @@ class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
 
     If `asks_anew` is True, image tags are resolved again. The field is False in commands from older
     releases, which kept the digests of images in the cluster's own registry.
+
+    If `group` is set, only that group's containers are replaced, and they keep their image.
     """
 
     job: str
     expected_version: int | None = None
     asks_anew: bool = False
+    group: str = ""
 
 
 class RollBackJob(msgspec.Struct, frozen=True, tag="roll_back_job"):

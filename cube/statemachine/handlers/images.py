@@ -125,13 +125,16 @@ def _with_digest(entry: JobVersion, group: str, digest: str) -> JobVersion:
 def with_inherited_digests(job: Job) -> Job:
     """Return the job with earlier image digests copied into its newest version.
 
-    Only groups whose tasks keep running inherit a digest. The most recent version takes precedence.
+    A group inherits a digest unless it has changed or the whole job was restarted. The most recent
+    version takes precedence.
     """
     newest = job.versions[-1]
     for entry in reversed(job.versions[:-1]):
+        if entry.generation != newest.generation:
+            continue
         for name, group in newest.spec.groups.items():
             digest = entry.digests.get(group.image)
-            if digest and job.same_container(name, entry.version, newest.version):
+            if digest and job.same_but_restarted(name, entry.version, newest.version):
                 newest = _with_digest(newest, name, digest)
     if newest is job.versions[-1]:
         return job

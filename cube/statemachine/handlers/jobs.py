@@ -80,8 +80,12 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         draft.put_job(deployments.begin(draft, runs.sync_schedule(draft, None, job)), "submitted")
         follow_spec(draft, job)
         return JobAccepted(job.id, job.name, 1, changed=True, created=True)
+    restarts = job.versions[-1].group_restarts
     wanted = msgspec.structs.replace(
-        with_current_counts(job, wanted), generation=job.versions[-1].generation, edits=body.edits
+        with_current_counts(job, wanted),
+        generation=job.versions[-1].generation,
+        group_restarts={name: restarts[name] for name in restarts if name in body.spec.groups},
+        edits=body.edits,
     )
     if _is_same(wanted, job.versions[-1]) and wanted.platforms != job.versions[-1].platforms:
         learned = msgspec.structs.replace(job.versions[-1], platforms=wanted.platforms)
@@ -113,6 +117,7 @@ def _is_same(entry: JobVersion, other: JobVersion) -> bool:
     """Return True if both job versions would run identical tasks."""
     return images.pins_of(entry) == images.pins_of(other) and (
         (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
+        and entry.group_restarts == other.group_restarts
     )
 
 
@@ -216,12 +221,14 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
 
 
 def restart(draft: Draft, body: c.RestartJob) -> Outcome:
-    """Create a job version with the same spec, so that all containers are replaced."""
+    """Create a job version with the same spec, so that its containers are replaced."""
     job = _at_version(draft, body.job, body.expected_version)
     if isinstance(job, Rejected):
         return job
     if job.spec.type is JobType.CRON:
         return Rejected(RejectReason.REFUSED, f"{job.name} is a cron job; start a run instead")
+    if body.group:
+        return _restart_group(draft, job, body.group)
     newest = job.versions[-1]
     if body.asks_anew:
         pins = images.pins_for_restart(draft, newest)
@@ -234,20 +241,41 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
     return _new_version(draft, job, wanted, "restarted")
 
 
+def _restart_group(draft: Draft, job: Job, group: str) -> Outcome:
+    if group not in job.spec.groups:
+        return Rejected(RejectReason.NOT_FOUND, f"job {job.name} has no group {group}")
+    # A new version starts a stopped job and continues a halted rollout, in the other groups too.
+    if job.stopped:
+        return Rejected(RejectReason.REFUSED, f"{job.name} is stopped; run `cube start {job.name}`")
+    is_halted = job.deployment is not None and job.deployment.holds
+    if is_halted and any(
+        task.live and not job.same_container(task.group, task.version, job.version)
+        for task in draft.tasks_of_job(job.id)
+        if task.group != group
+    ):
+        return Rejected(
+            RejectReason.REFUSED,
+            f"this would continue the unfinished rollout of {job.name} in its other groups; "
+            "restart single tasks instead",
+        )
+    newest = job.versions[-1]
+    restarts = dict(sorted({**newest.group_restarts, group: job.version + 1}.items()))
+    wanted = msgspec.structs.replace(newest, group_restarts=restarts)
+    return _new_version(draft, job, wanted, "restarted")
+
+
 def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
     """Restore an older version's spec, secrets and configs as the job's newest version."""
     job = _at_version(draft, body.job, body.expected_version)
     if isinstance(job, Rejected):
         return job
-    older = job.versions[:-1]
-    if not older:
+    entry = job.rollback_target
+    if entry is None:
         return Rejected(
             RejectReason.REFUSED,
             f"job {job.name} has only one version; there is nothing to roll back to",
         )
-    if body.version is None:
-        entry = next((version for version in reversed(older) if version.stable), older[-1])
-    else:
+    if body.version is not None:
         known = job.entry_of(body.version)
         if known is None:
             available = ", ".join(str(version.version) for version in job.versions)

@@ -286,6 +286,15 @@ def test_resubmitting_a_job_creates_a_new_version_if_its_image_tag_has_a_new_dig
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
+def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
+    machine = Machine("a")
+    machine.submit(external_job())
+    running(machine, ONE)
+    [name] = shop(machine).spec.groups
+    assert changed(machine.do(c.RestartJob("shop", asks_anew=True, group=name)))
+    assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
+
+
 def test_job_restart_or_spec_change_makes_nodes_resolve_the_image_tag_again() -> None:
     machine = Machine("a")
     machine.submit(external_job())

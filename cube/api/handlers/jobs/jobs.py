@@ -429,12 +429,15 @@ def _check_scale(state: ClusterState, name: str, body: ScaleBody) -> tuple[str, 
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:
-    """Restart all tasks of a job according to its update policies."""
+    """Restart the tasks of a job, or of one group, according to their update policies."""
     name = call.path("job")
     expected = call.expected_version()
     data = await read_empty_body(call)
-    command = commands.RestartJob(name, expected, asks_anew=True)
-    return _changed(call, name, await call.propose(command, data))
+    group = call.query.get("group", "")
+    if "group" in call.query and not (0 < len(group) <= NAME_CHARS_MAX and group.isprintable()):
+        raise Problem("bad_parameter", "group: must be the name of a group")
+    command = commands.RestartJob(name, expected, asks_anew=True, group=group)
+    return _changed(call, name, await call.propose(command, data + group.encode()))
 
 
 async def roll_back_job(call: Call) -> Reply[JobChanged]:

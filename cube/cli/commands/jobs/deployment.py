@@ -11,37 +11,32 @@ from cube.cli.commands.tasks.task import restart_task
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
-from cube.cli.job_state import ENDED, serves, version_number
+from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import retry_during_outages
-from cube.client.client import Client
-from cube.model.storage.stored_values import FROM_FILES
 from cube.model.views.jobs import DeploymentView
-from cube.model.views.tasks import TaskView
 
 FINAL_STATUSES = ("successful", "failed", "rolled_back")
-RESTART_WAIT_S = 300.0  # for each task of a group
 
 
 @command("restart", waits=True)
 @click.argument("name", metavar="JOB|JOB/GROUP|TASK")
-@click.option(
-    "--detach",
-    is_flag=True,
-    help="Return immediately (for a group, once its last task is restarting).",
-)
+@click.option("--detach", is_flag=True, help="Return immediately.")
 def restart(settings: Settings, name: str, detach: bool) -> None:
     """Replace all tasks of a job, following its update policy.
 
-    The spec is unchanged. A batch job runs again. A single TASK is restarted in place, and so
-    are the tasks of a group, one at a time.
+    The spec is unchanged. A batch job runs again. JOB/GROUP replaces only that group's tasks, which
+    keep their image. A single TASK is restarted in place.
     """
     client = settings.client
+    started_at = time.monotonic()
     if names_group(name):
-        _restart_group(settings, name, detach)
+        job, group_name = find_group(client, name)
+        changed = client.restart_job(job.name, group_name)
+        follow(settings, client, changed, f"restarts {group_name}", began=started_at, detach=detach)
         return
     job_name, task_id = job_of(client, name)
     if task_id is not None:
@@ -49,51 +44,8 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
         settings.report.change(restarted)
         settings.report.done(f"restarting {restarted.name}", "detached")
         return
-    started_at = time.monotonic()
-    follow(
-        settings,
-        client,
-        client.restart_job(job_name),
-        "is restarting",
-        began=started_at,
-        detach=detach,
-    )
-
-
-def _restart_group(settings: Settings, name: str, detach: bool) -> None:
-    """Restart a group's tasks in place, each once the previous one serves again."""
-    client = settings.client
-    job, group_name = find_group(client, name)
-    name = f"{job.name}/{group_name}"
-    own = (one for one in client.tasks(job.name) if one.group == group_name and not one.one_off)
-    tasks = [one for one in own if one.node_id and one.desired == "run" and one.state not in ENDED]
-    if not tasks:
-        raise CommandError(FAILED, f"{name} has no running task", hint=f"cube why {job.name}")
-    tasks.sort(key=lambda one: (serves(one), one.slot))
-    for task in tasks:
-        changed = client.restart_task(task.id)
-        settings.report.change(changed)
-        note(f"restarting {task.name}")
-        if detach and task is tasks[-1]:
-            settings.report.done(f"restarting {name}", "detached")
-            return
-        _await_restart(settings, task)
-    settings.report.done(f"restarted {name}")
-    note(f"restarted {name}. next: cube ps {job.name}")
-
-
-def _await_restart(settings: Settings, before: TaskView) -> None:
-    """Wait until a restarted task serves or has completed. May raise CommandError."""
-    ends_at = time.monotonic() + (settings.timeout_s or RESTART_WAIT_S)
-    hint = f"cube why {before.job}"
-    while (task := settings.client.task(before.id)).state != "completed":
-        if serves(task) and (task.attempt > before.attempt or before.state != "running"):
-            return
-        if task.state in ENDED:
-            raise CommandError(FAILED, f"{task.name} did not start again", hint=hint)
-        if time.monotonic() > ends_at:
-            raise CommandError(TIMED_OUT, f"timed out: {task.name} is not healthy yet", hint=hint)
-        time.sleep(POLL_S)
+    changed = client.restart_job(job_name)
+    follow(settings, client, changed, "is restarting", began=started_at, detach=detach)
 
 
 @command("rollback", waits=True)
@@ -110,34 +62,14 @@ def rollback(
     """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
-    if not yes and (undone := _undone_rotations(client, job_name, number)):
-        confirm(f"roll back job {job_name}{settings.at_cluster}", undone, yes=yes)
+    for entry in () if yes else client.versions(job_name):
+        is_target = entry.rollback_target if number is None else entry.version == number
+        if is_target and entry.reverts:
+            confirm(f"roll back job {job_name}{settings.at_cluster}", entry.reverts, yes=yes)
     started_at = time.monotonic()
     changed = client.roll_back(job_name, number)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
     follow(settings, client, changed, verb, began=started_at, detach=detach)
-
-
-def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
-    """Return a warning for each manually set secret that a rollback would revert."""
-    *older, newest = sorted(client.versions(job), key=lambda entry: entry.version)
-    # Select the same version that cube.statemachine.handlers.jobs.roll_back would select.
-    if number is None:
-        candidates = [entry for entry in older if entry.stable] or older
-    else:
-        candidates = [entry for entry in older if entry.version == number]
-    if not candidates:
-        return []  # the API will report the error
-    target, found = candidates[-1], []
-    for secret in client.stored("secret"):
-        key = f"secret/{secret.name}"
-        is_undone = 0 < target.uses.get(key, 0) < newest.uses.get(key, 0)
-        if is_undone and secret.origin != FROM_FILES:
-            found.append(
-                f"secret {secret.name} was changed manually since v{target.version}, and the tasks would "
-                "revert to its old value"
-            )
-    return found
 
 
 @group("deployment")
