@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
+import math
 import re
 from typing import Annotated
 
@@ -30,6 +32,7 @@ from cube.model.dns import (
     DnsSettings,
 )
 from cube.model.errors import VolumeFailed
+from cube.model.findings import describe
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
@@ -55,10 +58,13 @@ from cube.model.units import (
     parse_size_bytes,
 )
 from cube.model.views.cluster import SettingsChanged, SettingsView
+from cube.sites.core.floating_status import address_findings, holder_of
 from cube.statemachine.handlers.standby_options import setting_refusal
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
 AUTO, HOLD = "auto", "hold"
+TAKE_TIMEOUT_S = 20.0  # for the old floating address's lease to end, and the nodes to probe the LAN
+LAST_CHANCE_S = 4.0  # once nodes report a problem, which may leave one that can hold the address
 _EMAIL = re.compile(r"[^\s@,]{1,200}@[^\s@,]{1,253}")
 _DIRECTORY = re.compile(r"https://[\x21-\x7e]{1,1000}")
 _CERTIFICATES = re.compile(
@@ -108,7 +114,11 @@ async def show_settings(call: Call) -> Reply[SettingsView]:
 
 
 async def change_settings(call: Call) -> Reply[SettingsChanged]:
-    """Change the cluster's settings. Omitted settings keep their current values."""
+    """Change the cluster's settings. Omitted settings keep their current values.
+
+    A request that replaces a working `ingress_address` waits until a node holds the new one. If
+    none can, that setting is restored, and the response is 409.
+    """
     body, data = await read_json(call, SettingsBody)
     _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
     _check_unused(call.state, body.ingress_address)
@@ -130,10 +140,41 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     # Related settings are written together, so catch up with the log first to avoid overwriting
     # other users' changes.
     await call.catch_up()
+    working_address = call.state.settings.ingress.address if holder_of(call.state) else ""
     proposed = await call.propose(_command(call.state.settings, body, repository_id), data)
     outcome = proposed.outcome
     assert isinstance(outcome, Done), outcome
+    new_address = _floating_address(body.ingress_address or "")
+    if working_address and new_address not in ("", working_address):
+        await _keep_or_restore(call, new_address, working_address)
     return call.json(SettingsChanged(_view(call.state), outcome.changed, proposed.index))
+
+
+async def _keep_or_restore(call: Call, address: str, previous: str) -> None:
+    """Wait until a node holds the floating address, or else restore `previous` and raise Problem.
+
+    This continues if the client disconnects, because the server does not cancel its handlers.
+    """
+    cluster = call.api.cluster
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + TAKE_TIMEOUT_S
+    why = "no node acquired it in time"
+    while (state := cluster.state()).settings.ingress.address == address:
+        if holder_of(state):
+            return
+        for finding in address_findings(state):
+            why = describe(finding).detail
+            deadline_s = min(deadline_s, now_s() + LAST_CHANCE_S)
+        if now_s() >= deadline_s:
+            ingress = msgspec.structs.replace(state.settings.ingress, address=previous)
+            await cluster.propose(commands.ChangeSettings(ingress=ingress), actor=call.actor)
+            raise Problem(
+                "refused",
+                f"cannot use the floating address {address}: {why}; reverted to {previous}",
+                hint="choose an unused address on the hosts' LAN",
+            )
+        await cluster.wait_index(state.index + 1, math.ceil((deadline_s - now_s()) * 1000))
+    raise Problem("refused", f"the floating address was changed again before a node held {address}")
 
 
 def _command(

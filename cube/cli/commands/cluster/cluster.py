@@ -12,7 +12,6 @@ from pathlib import Path
 import click
 
 from cube.cli.commands.cluster.backup_password import change_settings
-from cube.cli.commands.cluster.floating_address import held_address, keep_or_restore
 from cube.cli.commands.cluster.join_token import join_token
 from cube.cli.commands.cluster.raft_snapshot import restore
 from cube.cli.commands.cluster.recover import recover
@@ -90,10 +89,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
     if given:
-        previous = held_address(settings.client) if "ingress_address" in given else ""
         changed = change_settings(settings, given)
-        if previous and changed.settings.ingress_address not in ("", previous):
-            keep_or_restore(settings.client, changed.settings.ingress_address, previous)
         print_json_result(settings, changed)
         if settings.output == "json":
             return
