@@ -61,6 +61,7 @@ from cube.api.security.auth import Role
 from cube.model.deployment import DeploymentAction
 from cube.model.storage.operations import ARCHIVE_TYPE
 from cube.model.storage.stored_values import StoredKind
+from cube.model.views.health import HealthBody
 
 _TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x-ndjson"
 
@@ -104,6 +105,7 @@ _CLUSTER = (
         is_discovery=True,
     ),
     _route("GET", "/v1/services/{service}", _VIEWER, _READ, services.show_service),
+    _route("POST", "/v1/cluster/health", _OPERATOR, _READ, cluster.check_health, body=HealthBody),
     _route("GET", "/v1/raft", _OPERATOR, _READ, cluster.show_raft),
     _route(
         "POST", "/v1/raft/transfer", _OPERATOR, _WRITE, cluster.transfer_leadership,

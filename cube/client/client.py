@@ -47,6 +47,7 @@ from cube.model.views.cluster import (
 from cube.model.views.dry_runs import JobPlanView, NodePlanView, PreparedJob
 from cube.model.views.failures import FailuresView
 from cube.model.views.forecast import ForecastView, JobRisksView
+from cube.model.views.health import HealthBody, HealthView, check_health
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
@@ -216,6 +217,15 @@ class Client(DnsClient, NotificationClient, VolumeClient):
 
     def settings(self) -> SettingsView:
         return self._get("/v1/cluster/settings", SettingsView)
+
+    def health(self, request: HealthBody) -> HealthView:
+        try:
+            return self._plan("/v1/cluster/health", HealthView, msgspec.json.encode(request), JSON)
+        except ApiProblem as problem:
+            if problem.code != "no_route":
+                raise
+        # `cube host upgrade` must be just as careful while it talks to an agent of release 0.4.0.
+        return check_health(request, self.raft(), self.nodes(), self.jobs(), self.attention().items)
 
     def change_settings(self, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
         return self._write_json("PUT", "/v1/cluster/settings", SettingsChanged, dict(changes))

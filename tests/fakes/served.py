@@ -67,6 +67,11 @@ class Served:
         async with self.client.get(path, headers=headers) as response:
             return await read(response, status)
 
+    async def post(self, path: str, body: object = None) -> Any:
+        """Send a POST request that must succeed, and return the parsed JSON body."""
+        async with self.client.post(path, json=body) as response:
+            return await read(response)
+
     async def problem(
         self, method: str, path: str, status: int, **sent: object
     ) -> dict[str, object]:

@@ -133,6 +133,7 @@ DELETE /tasks/{task}
 """
 OPERATOR = """
 GET /v1/raft
+POST /v1/cluster/health
 POST /v1/raft/transfer
 POST /v1/raft/snapshot
 PUT /v1/cluster/settings

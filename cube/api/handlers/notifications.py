@@ -66,7 +66,7 @@ async def show_attention(call: Call) -> Reply[AttentionView]:
     if "job" in call.query:
         job = find_job(call.state, call.query["job"])
         found = [one for one in found if attention.concerns(call.state, one, job)]
-    views = tuple(_finding_view(one) for one in found[:FINDINGS_SHOWN_MAX])
+    views = tuple(finding_view(one) for one in found[:FINDINGS_SHOWN_MAX])
     return call.json(AttentionView(views, len(found) - len(views)))
 
 
@@ -89,7 +89,7 @@ async def problems(call: Call) -> list[Finding]:
     return attention.shown(found, lost)
 
 
-def _finding_view(finding: Finding) -> FindingView:
+def finding_view(finding: Finding) -> FindingView:
     return FindingView(
         key=finding.problem,
         code=finding.code.value,

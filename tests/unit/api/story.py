@@ -114,6 +114,7 @@ NO_ROOM = Explanation(
 # Steps that are functions simulate an action by a node or the leader.
 STORY: list[Any] = [
     ("GET", "/v1/livez"), ("GET", "/v1/readyz"), ("GET", "/v1/status"), ("GET", "/v1/gossip?limit=1"),
+    ("POST", "/v1/cluster/health", {"baseline": {}}),
     ("GET", "/v1/raft"), ("GET", "/v1/nodes?limit=1"), ("GET", "/v1/nodes/n1"),
     ("PUT", "/v1/nodes/n1/labels", {"zone": "a", "disk": "ssd"}),
     ("PUT", "/v1/secrets/db-password", {"value": "correct horse battery staple"}),

@@ -200,12 +200,11 @@ def test_long_freeze_of_postgres_suggests_replication(image: str, is_suggested: 
 
 async def test_next_host_waits_until_a_standby_that_was_being_seeded_is_in_sync() -> None:
     async with served(world := new_database()) as api:
-        before = await with_client(api, health.read)
-        assert list(health.regressions(before, before)) == [
-            "the standby of the database in volume data is not in sync"
-        ]
+        as_before = await with_client(api, health.as_now)
+        now = await with_client(api, lambda client: client.health(as_before))
+        assert now.waiting_for == ("the standby of the database in volume data is not in sync",)
         sync(world)
-        assert not list(health.regressions(await with_client(api, health.read), before))
+        assert not (await with_client(api, lambda client: client.health(as_before))).waiting_for
 
 
 async def test_volume_ls_shows_seeding_then_sync_and_replay_lag() -> None:

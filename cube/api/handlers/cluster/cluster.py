@@ -10,10 +10,13 @@ from cube.api import query, render
 from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
+from cube.api.handlers.jobs.jobs import summaries
+from cube.api.handlers.notifications import finding_view, problems
 from cube.api.lookup import find_node
 from cube.api.security.auth import CallerKind
 from cube.model.cluster import Node
 from cube.model.errors import Unavailable
+from cube.model.views import health
 from cube.model.views.answers import Page
 from cube.model.views.cluster import (
     CallerView,
@@ -83,12 +86,39 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def show_raft(call: Call) -> Reply[RaftView]:
     """Show the voters and learners, and how far each of them lags behind the log."""
+    return call.json(await _raft_view(call))
+
+
+async def _raft_view(call: Call) -> RaftView:
     cluster = call.api.cluster
     progress: tuple[Progress, ...] = ()  # stays empty if there is no leader to report the progress
     with contextlib.suppress(Unavailable):
         progress = await cluster.progress()
     nodes = call.api.nodes_by_member.of(call.state.nodes)
-    return call.json(render.raft_view(cluster.node_id(), nodes, cluster.log_status(), progress))
+    return render.raft_view(cluster.node_id(), nodes, cluster.log_status(), progress)
+
+
+async def check_health(call: Call) -> Reply[health.HealthView]:
+    """Check whether the cluster is as healthy as it was. Nothing is changed.
+
+    Ask before you work on a host. Afterwards, send that response's `baseline` until `waiting_for`
+    stays empty for a few seconds.
+    """
+    body, _ = await read_json(call, health.HealthBody)
+    state = call.state
+    raft = await _raft_view(call)
+    findings = [finding_view(finding) for finding in await problems(call)]
+    jobs = await summaries(call, [job for job in call.api.slots.ordered(state) if job.listed])
+    nodes = call.api.nodes_in_order.of(state.nodes)
+    status = call.api.cluster.log_status()
+    now_ms = call.api.now_ms()
+
+    def check() -> health.HealthView:
+        node_views = [render.node_view(state, node, status, None, now_ms) for node in nodes]
+        job_views = [render.job_view(state, job, summary, runs_max=1) for job, summary in jobs]
+        return health.check_health(body, raft, node_views, job_views, findings)
+
+    return call.json(await call.in_thread(check))
 
 
 async def transfer_leadership(call: Call) -> Reply[RaftView]:

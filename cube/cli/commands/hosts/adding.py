@@ -28,6 +28,7 @@ from cube.client.errors import ClientError, NoAgent
 from cube.client.ssh import Destination, parse_destination
 from cube.model.parsing.addresses import split_address
 from cube.model.units import plural
+from cube.model.views.health import HealthBody
 from cube.model.views.nodes import NodeView
 
 PEERS_MAX = 3  # nodes of the cluster that a new host is tested against, and joins through
@@ -252,11 +253,11 @@ def _report(client: Client, hosts: Sequence[Host], context: str, timeout_s: floa
     """Wait until the hosts can run containers, and print the state of the cluster."""
     members = remote.for_each(hosts, lambda host: host.member or survey(host.destination).member)
     node_ids = [member.node_id for member in members if member]
-    now = health.wait(client, lambda now: health.unready(now, node_ids), timeout_s)
-    nodes = {node.id: node for node in now.nodes}
+    health.wait(client, HealthBody(node_ids=tuple(node_ids)), timeout_s)
+    nodes = {node.id: node for node in client.nodes() if node.status != "left"}
     for host, node_id in zip(hosts, node_ids, strict=True):
         note(f"{host}: node {clean(nodes[node_id].name)} is ready")
-    for finding in now.findings:
+    for finding in client.attention().items:
         note(f"{'note' if finding.expected else 'warning'}: {clean(finding.summary)}")
-    note(f"logged in to {context}, which has {plural(len(now.nodes), 'node')}")
+    note(f"logged in to {context}, which has {plural(len(nodes), 'node')}")
     note("next: cube run --build compose.yaml")

@@ -117,11 +117,12 @@ def _ends_by_itself(task: TaskView, job: JobView | None) -> bool:
 def _cycle(settings: Settings, step: Step) -> None:
     client, node = settings.client, step.node
     was_draining = client.node(node.id).draining  # then it is the user's to undrain
+    as_before = health.as_now(client, node.id)
     try:
         _drain(settings, step)
         note(f"{node.name}: rebooting")
         _restart(step.host, settings.timeout_s or BOOT_TIMEOUT_S)
-        health.wait(client, lambda now: _absence(now, node.id), settings.timeout_s)
+        health.wait(client, as_before, settings.timeout_s)
     finally:
         # Undrain after a failure too, because the next run would take the drain for the user's.
         is_draining = True
@@ -133,14 +134,6 @@ def _cycle(settings: Settings, step: Step) -> None:
             note(
                 f"warning: {node.name} accepts no tasks until you run cube node undrain {node.name}"
             )
-
-
-def _absence(now: health.Health, node_id: str) -> Iterator[str]:
-    if not now.raft.quorum:
-        yield "the cluster has no quorum"
-    yield from (
-        f"{n.name} is {n.status}" for n in now.nodes if n.id == node_id and n.status != "ready"
-    )
 
 
 def _drain(settings: Settings, step: Step) -> None:

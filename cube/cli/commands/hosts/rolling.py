@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from cube.cli.commands.hosts import health, remote
 from cube.cli.commands.hosts.adding import known_destinations
-from cube.cli.commands.hosts.health import Health
 from cube.cli.commands.hosts.survey import Host, survey
 from cube.cli.context import Settings
 from cube.cli.exits import CONFLICT, NO_CLUSTER, NOT_FOUND, USAGE, CommandError, clean
@@ -16,6 +14,7 @@ from cube.cli.output import note
 from cube.client.ssh import Destination, parse_destination
 from cube.model.parsing.addresses import split_address
 from cube.model.units import listed
+from cube.model.views.health import HealthBody
 from cube.model.views.nodes import NodeView
 
 NAMED_MAX = 5
@@ -31,11 +30,11 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
 
     Raise CommandError if one cannot be reached over SSH, or if the cluster cannot spare it.
     """
-    now = health.read(settings.client)
-    if not now.raft.quorum:
+    members = _members(settings)
+    if not settings.client.raft().quorum:
         raise CommandError(NO_CLUSTER, "the cluster has no quorum", hint="cube status")
-    by_name = {node.name: node for node in now.nodes}
-    by_id = {node.id: node for node in now.nodes}
+    by_name = {node.name: node for node in members}
+    by_id = {node.id: node for node in members}
     hosts: dict[str, Host] = {}
 
     def identify(destination: Destination) -> None:
@@ -52,7 +51,7 @@ def find_steps(settings: Settings, names: Sequence[str]) -> list[Step]:
     remote.for_each(given, identify, at_once=1)
     wanted = {by_name[name].id for name in names or by_name if name in by_name} | hosts.keys()
     nodes = in_order([by_id[node_id] for node_id in wanted])
-    _check_others(now, nodes[0])
+    _check_others(members, nodes[0])
     known = known_destinations(settings)
     for destination in known if wanted - hosts.keys() else ():
         try:
@@ -96,14 +95,18 @@ def in_order(nodes: Sequence[NodeView]) -> list[NodeView]:
     return sorted(nodes, key=lambda one: (one.status == "ready", one.role == "leader", one.name))
 
 
-def _check_others(now: Health, node: NodeView) -> None:
+def _members(settings: Settings) -> list[NodeView]:
+    return [node for node in settings.client.nodes() if node.status != "left"]
+
+
+def _check_others(members: Sequence[NodeView], node: NodeView) -> None:
     """Raise CommandError unless every node but this one is ready."""
-    absent = [one for one in now.nodes if one.status != "ready" and one.id != node.id]
+    absent = [other for other in members if other.status != "ready" and other.id != node.id]
     if absent:
         raise CommandError(
             CONFLICT,
             f"cannot take {node.name} offline while other nodes are not ready",
-            "\n".join(f"{one.name} is {one.status}" for one in absent),
+            "\n".join(f"{other.name} is {other.status}" for other in absent),
             f"cube node show {absent[0].name}\ncube node rm {absent[0].name}    if it is permanently lost",
         )
 
@@ -117,11 +120,10 @@ def one_by_one(
     """
     for number, step in enumerate(steps):
         try:
-            before = health.read(settings.client)
-            _check_others(before, step.node)
+            as_before = health.as_now(settings.client)
+            _check_others(_members(settings), step.node)
             change(step)
-            faults = functools.partial(health.regressions, before=before)
-            health.wait(settings.client, faults, settings.timeout_s)
+            health.wait(settings.client, as_before, settings.timeout_s)
         except BaseException:
             rest = [one.node.name for one in steps[number + 1 :]]
             untouched = f"; remaining: {listed(rest, NAMED_MAX)}" if rest else ""
@@ -135,5 +137,5 @@ def one_by_one(
 
 def known_problems(settings: Settings, introduction: str = "existing problem") -> list[str]:
     """Return a warning for each of the cluster's problems, which do not hold up the next host."""
-    found = health.problems(health.read(settings.client))
-    return [f"warning: {introduction}: {one}" for one in found]
+    problems = settings.client.health(HealthBody()).problems
+    return [f"warning: {introduction}: {problem}" for problem in problems]

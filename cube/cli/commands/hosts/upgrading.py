@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,6 +16,7 @@ from cube.cli.job_state import spec_of
 from cube.cli.output import note
 from cube.model.units import listed, plural
 from cube.model.views.jobs import JobView
+from cube.model.views.nodes import NodeView
 
 START_TIMEOUT_S = 300
 NAMED_MAX = 10
@@ -67,19 +67,21 @@ def upgrade(settings: Settings, names: Sequence[str], path: Path | None, *, yes:
     def change(step: Step) -> None:
         program = programs[step.host.architecture]
         _switch(step, program)
-        faults = functools.partial(_other_version, node_id=step.node.id, version=program.version)
-        health.wait(settings.client, faults, settings.timeout_s, steady_s=0)
+        health.wait_until_clear(
+            lambda: _other_version(settings.client.node(step.node.id), program.version),
+            settings.timeout_s,
+        )
 
     rolling.one_by_one(settings, steps, change, again)
     note(f"upgraded {plural(len(steps), 'node')}")
     note("next: cube status")
 
 
-def _other_version(now: health.Health, node_id: str, version: str) -> Iterator[str]:
-    """Yield a fault unless the cluster itself sees the node run the new version."""
-    for node in now.nodes:
-        if node.id == node_id and version not in ("", node.version):
-            yield f"{node.name} runs {node.version} instead of {version}"
+def _other_version(node: NodeView, version: str) -> list[str]:
+    """Return a fault unless the cluster itself sees the node run the new version."""
+    if version in ("", node.version):
+        return []
+    return [f"{node.name} runs {node.version} instead of {version}"]
 
 
 def _check_installation(step: Step) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
 from cube.cli.commands.hosts import health, planning, rebooting, rolling, upgrading
 from cube.cli.commands.hosts.survey import Host, Member
 from cube.cli.commands.nodes import drain
-from cube.cli.exits import TIMED_OUT, CommandError
+from cube.cli.exits import TIMED_OUT
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.ssh import Destination
@@ -76,23 +76,12 @@ async def test_upgrade_names_the_groups_that_a_slow_restart_would_stop() -> None
     assert lines[1].endswith("longer than their lost_after: shop/ledger")
 
 
-async def test_only_what_has_got_worse_holds_up_the_next_host() -> None:
+async def test_node_that_is_down_is_taken_first_and_the_leader_last() -> None:
     world = three_nodes()
-    tasks = world.running(job_spec("shop", web={"count": 2}), "n1", "n2")
-    world.submit(job_spec("broken"))
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n3"], NodeStatus.DOWN, "gone"))
     async with served(world) as api:
-        before = await ask(api, health.read)
-        assert not list(health.regressions(before, before))
-        world.report(tasks[0], "failed")
-        world.do(c.SetNodeStatus(TERM, world.state.node_names["n3"], NodeStatus.DOWN, "gone"))
-        now = await ask(api, health.read)
-        with pytest.raises(CommandError) as caught:
-            await ask(
-                api, lambda one: health.wait(one, lambda h: health.regressions(h, before), 1e-9)
-            )
-    assert caught.value.code == TIMED_OUT
-    assert caught.value.why == "n3 is down\nshop/web has 1 of 2 healthy tasks"
-    assert [node.name for node in rolling.in_order(now.nodes)] == ["n3", "n2", "n1"]
+        nodes = await ask(api, Client.nodes)
+    assert [node.name for node in rolling.in_order(nodes)] == ["n3", "n2", "n1"]
 
 
 @pytest.fixture
@@ -110,6 +99,42 @@ def claims(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
         rolling, "known_destinations", lambda _: [Destination("", h) for h in numbers]
     )
     return numbers
+
+
+@pytest.mark.usefixtures("claims")
+@pytest.mark.parametrize("has_route", [True, False], ids=["this release", "0.4.0"])
+async def test_api_and_command_line_wait_only_for_what_has_got_worse(
+    has_route: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = three_nodes()
+    tasks = world.running(job_spec("shop", web={"count": 3}), "n1", "n2", "n2")
+    world.report(tasks[2], "failed")
+    world.submit(job_spec("broken"))
+    loop = asyncio.get_running_loop()
+    send = Client._plan
+
+    async def do_harm() -> None:
+        world.report(tasks[0], "failed")
+        world.do(c.SetNodeStatus(TERM, world.state.node_names["n3"], NodeStatus.DOWN, "gone"))
+
+    def send_to_old_agent(client: Client, path: str, *rest: Any) -> Any:
+        return send(client, path.replace("/health", "/unknown"), *rest)
+
+    monkeypatch.setattr(health, "time", FakeTime())
+    monkeypatch.setattr(
+        rebooting, "_cycle", lambda *_: asyncio.run_coroutine_threadsafe(do_harm(), loop).result()
+    )
+    if not has_route:
+        monkeypatch.setattr(Client, "_plan", send_to_old_agent)
+    async with served(world) as api:
+        check = {"baseline": (await api.post("/v1/cluster/health", {}))["baseline"]}
+        assert (await api.post("/v1/cluster/health", check))["waiting_for"] == []
+        done = await cube(api, "host reboot n1 --yes --timeout 8s")
+        faults = (await api.post("/v1/cluster/health", check))["waiting_for"]
+    assert faults == ["n3 is down", "shop/web has 1 of 3 healthy tasks"]
+    assert done.code == TIMED_OUT
+    why = done.err.partition("why:")[2].partition("try:")[0]
+    assert [line.strip() for line in why.strip().splitlines()] == faults
 
 
 async def test_two_hosts_that_claim_one_node_stop_the_command(claims: dict[str, int]) -> None:
