@@ -15,6 +15,7 @@ from cube.api.handlers import (
     book,
     dashboard,
     dns,
+    drains,
     events,
     forecast,
     images,
@@ -239,6 +240,10 @@ _NODES = (
     _route(
         "PUT", "/v1/nodes/{node}/drain", _OPERATOR, _WRITE, nodes.drain_node,
         body=nodes.DrainBody | None,
+    ),
+    _route(
+        "POST", "/v1/nodes/{node}/drain/progress", _VIEWER, _READ, drains.show_drain,
+        body=drains.ProgressBody,
     ),
     _route(
         "PUT", "/v1/nodes/{node}/eligibility", _OPERATOR, _WRITE, nodes.set_eligibility,

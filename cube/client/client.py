@@ -51,7 +51,7 @@ from cube.model.views.health import HealthBody, HealthView, check_health
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
-from cube.model.views.nodes import NodeChanged, NodeRemoved, NodeStatsView, NodeView
+from cube.model.views.nodes import DrainView, NodeChanged, NodeRemoved, NodeStatsView, NodeView
 from cube.model.views.notifications import AttentionView
 from cube.model.views.services import ServiceView
 from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
@@ -570,6 +570,11 @@ class Client(DnsClient, NotificationClient, VolumeClient):
 
     def drain(self, node: str, deadline: str | float) -> NodeChanged:
         return self._write_json("PUT", _node(node, "/drain"), NodeChanged, {"deadline": deadline})
+
+    def drain_progress(self, node: str, seen: Mapping[str, bool], min_index: int = 0) -> DrainView:
+        data = msgspec.json.encode({"seen": seen})
+        query = {"min_index": str(min_index)}
+        return self._plan(_node(node, "/drain/progress"), DrainView, data, JSON, query)
 
     def end_drain(self, node: str) -> NodeChanged:
         return self._write_json("PUT", _node(node, "/drain"), NodeChanged, None)

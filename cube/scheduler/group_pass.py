@@ -8,6 +8,7 @@ from typing import assert_never
 
 import msgspec
 
+from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Reason
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, JobType
@@ -212,15 +213,7 @@ class GroupPass:
             backlog.unreliable.add(task.id)
         if rollout.is_draining(node):
             draft.wake(rollout.drain_deadline_ms(draft.job, node))
-            # Some tasks stay until the drain deadline. Batch tasks may finish by themselves, tasks
-            # that run on every node have nowhere to go, and tasks with volumes follow their data
-            # (see volume_drains).
-            moves = (
-                draft.job.spec.type is JobType.SERVICE
-                and not self._is_everywhere
-                and not volumes_of(self.group)
-                and not anonymous_volumes_of(draft.state, task)
-            )
+            moves = moves_when_drained(draft.state, draft.job, self.group, task)
             is_kept_version = is_current or self.phase.is_held or self.phase.is_gated
             is_due = rollout.drain_due(draft.job, node, draft.now_ms)
             if is_kept_version and (moves or is_due):
@@ -575,6 +568,20 @@ class GroupPass:
             self.draft.waiting.append(Waiting(self.name, later, WaitCause.TURN, 0, detail))
             self.fresh = [number for number in numbers[:room] if number not in self.empty]
             self.empty = {one: self.empty[one] for one in numbers[:room] if one in self.empty}
+
+
+def moves_when_drained(state: ClusterState, job: Job, group: GroupSpec, task: Task) -> bool:
+    """Return True if a drain replaces the task, instead of leaving it until the deadline.
+
+    Batch tasks may finish by themselves, tasks that run on every node have nowhere to go, and tasks
+    with volumes follow their data (see volume_drains).
+    """
+    return (
+        job.spec.type is JobType.SERVICE
+        and not job.spec.is_everywhere(group)
+        and not volumes_of(group)
+        and not anonymous_volumes_of(state, task)
+    )
 
 
 def count_by_node(tasks: Sequence[Task]) -> Mapping[NodeId, int]:

@@ -65,6 +65,7 @@ GET /v1/nodes
 GET /v1/nodes/{node}
 GET /v1/nodes/{node}/stats
 POST /v1/nodes/{node}/plan
+POST /v1/nodes/{node}/drain/progress
 POST /v1/sign-in/codes
 GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc

@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.views.cluster import CaView, GossipMemberView
-from cube.model.views.tasks import TaskStatsView
+from cube.model.views.dry_runs import VolumeSetView
+from cube.model.views.jobs import DeploymentView
+from cube.model.views.tasks import TaskStatsView, TaskView
 from cube.model.views.theft import TheftView
 
 
@@ -80,6 +82,32 @@ class NodeChanged(msgspec.Struct, frozen=True):
     name: str
     changed: bool
     index: int
+
+
+class DrainView(msgspec.Struct, frozen=True, kw_only=True):
+    """A drain's progress. It is `done` when nothing more will move before the deadline.
+
+    A task on the node is `moving`, or `staying` until the deadline. Of the latter, `finishing` may
+    end by themselves, and others wait for a user to continue a deployment in `held_by`. A task that
+    has left is `starting` until it is as healthy as it was, and then `moved`. Without a
+    replacement, it is `unplaced`, or `finished` if it needs none. `tasks` has the details of each
+    moving task, or of its replacement. Send `seen` with the next request.
+    """
+
+    draining: bool
+    done: bool
+    moving: tuple[str, ...] = ()
+    staying: tuple[str, ...] = ()
+    finishing: tuple[str, ...] = ()
+    starting: tuple[str, ...] = ()
+    moved: tuple[str, ...] = ()
+    unplaced: tuple[str, ...] = ()
+    finished: tuple[str, ...] = ()
+    moving_volumes: tuple[str, ...] = ()
+    staying_volumes: tuple[VolumeSetView, ...] = ()
+    held_by: tuple[DeploymentView, ...] = ()
+    tasks: tuple[TaskView, ...] = ()
+    seen: dict[str, bool] = {}
 
 
 class NodeRemoved(NodeChanged, frozen=True):

@@ -170,6 +170,7 @@ STORY: list[Any] = [
     ("GET", "/v1/cluster/settings"), ("PUT", "/v1/cluster/settings", {"rebalance": True}),
     ("POST", "/v1/cluster/rotate-keys"), ("GET", "/v1/cluster/ca"),
     ("PUT", "/v1/nodes/n1/eligibility", {"eligible": False}),
+    ("POST", "/v1/nodes/n1/drain/progress", {"seen": {}}),
     ("PUT", "/v1/nodes/n1/drain", {"deadline": "10m"}), lambda api: with_volume_on(api, "n3"),
     lambda api: mark_down(api.world, "n3"), ("DELETE", "/v1/nodes/n3"),
     ("POST", "/v1/volumes/recover", {"name": "wiki_db", "node": "n2"}),

@@ -33,7 +33,12 @@ def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> No
         is_peers = route.role is Role.NODE or route.path in enrolment_paths
         assert is_peers is internal is (route.kind is Kind.PEER), route.path
         if route.role is Role.VIEWER and route.method not in ("GET", "HEAD"):
-            harmless = ("/v1/jobs/validate", "/v1/jobs/plan", "/v1/nodes/{node}/plan")
+            harmless = (
+                "/v1/jobs/validate",
+                "/v1/jobs/plan",
+                "/v1/nodes/{node}/plan",
+                "/v1/nodes/{node}/drain/progress",
+            )
             assert route.path in (*harmless, "/v1/jobs/prepare", "/v1/sign-in/codes")
 
 

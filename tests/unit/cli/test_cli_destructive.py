@@ -140,7 +140,7 @@ HARMLESS_ROUTES = """
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
     POST /v1/jobs/prepare, POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run, POST /v1/jobs/{job}/tasks,
     POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/start, POST /v1/jobs/{job}/stop,
-    POST /v1/nodes/{node}/gc, POST /v1/nodes/{node}/plan,
+    POST /v1/nodes/{node}/gc, POST /v1/nodes/{node}/plan, POST /v1/nodes/{node}/drain/progress,
     POST /v1/raft/snapshot, POST /v1/raft/transfer, POST /v1/rebalance, POST /v1/cluster/health,
     POST /v1/secrets, POST /v1/secrets/{name}/compare, POST /v1/sign-in, POST /v1/sign-in/codes,
     POST /v1/tasks/{task}/restart, POST /v1/tasks/{task}/signal, POST /v1/tokens, PUT /v1/cluster/settings,

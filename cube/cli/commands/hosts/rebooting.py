@@ -17,14 +17,12 @@ from cube.cli.commands.nodes.drain import (
     displaced,
     wait_for_balancers,
 )
-from cube.cli.commands.nodes.drain_volumes import DrainVolumes
 from cube.cli.confirm import announce_and_confirm
 from cube.cli.context import Settings
 from cube.cli.exits import TIMED_OUT, CommandError
 from cube.cli.job_state import ENDED, is_everywhere, serves, spec_of
 from cube.cli.output import note
 from cube.cli.waiting.watching import display, retry_during_outages
-from cube.client.client import Client
 from cube.client.errors import ClientError
 from cube.client.ssh import EXIT_SSH
 from cube.model.network.ingress import INGRESS_JOB
@@ -93,7 +91,7 @@ def interruptions(
             continue
         if task.standby:
             fate = "stopped, leaving its database temporarily unprotected"
-        elif job is None or _ends_by_itself(task, job):
+        elif job is None or task.one_off or job.type not in ("service", "system"):
             fate = f"stopped unless finished within {format_duration(DEADLINE_S * 1000)}"
         elif moves.get(task.name):
             fate = "down while its volumes move"
@@ -108,10 +106,6 @@ def interruptions(
         fates.setdefault(fate, []).append(task.name)
     for fate, names in fates.items():
         yield f"{fate}: {listed(sorted(set(names)), NAMED_MAX)}"
-
-
-def _ends_by_itself(task: TaskView, job: JobView | None) -> bool:
-    return task.one_off or job is None or job.type not in ("service", "system")
 
 
 def _cycle(settings: Settings, step: Step) -> None:
@@ -138,31 +132,26 @@ def _cycle(settings: Settings, step: Step) -> None:
 
 def _drain(settings: Settings, step: Step) -> None:
     """Move the node's tasks away, and let those that end by themselves do so."""
-    client, node, deadline = settings.client, step.node, f"{DEADLINE_S}s"
+    client = settings.client
+    node = step.node
+    deadline = f"{DEADLINE_S}s"
     plan = client.plan_node(node.id, "drain", deadline)
-    volumes = DrainVolumes(client, plan, has_hard_limit=settings.timeout_s is not None)
+    watch = DrainWatch(client, node.name, display(settings))
     note(f"{node.name}: draining")
-    client.drain(node.id, deadline)
+    drain = client.drain(node.id, deadline)
     drained_at = time.monotonic()
-    limit_s = settings.timeout_s or DEADLINE_S + DEADLINE_GRACE_S
     # If nothing can move, waiting for the deadline would only prolong the outage.
-    if volumes.waiting or any(move.node for job in plan.jobs for move in job.moves):
-        watch = DrainWatch(client, node.id, node.name, limit_s, display(settings), volumes)
-        watch.until_empty(displaced(plan))
-    give_up_at, shown = time.monotonic() + limit_s, list[str]()
-    while (names := _finishing(client, node.id)) and time.monotonic() < give_up_at:
+    if watch.progress.moving_volumes or any(move.node for job in plan.jobs for move in job.moves):
+        watch.until_done(drain, deadline, settings.timeout_s)
+    give_up_at = time.monotonic() + (settings.timeout_s or DEADLINE_S + DEADLINE_GRACE_S)
+    shown: tuple[str, ...] = ()
+    while (names := client.drain_progress(node.id, {}).finishing) and time.monotonic() < give_up_at:
         if names != shown:
             shown = names
             note(f"  waiting for {listed(names, NAMED_MAX)} to finish")
         time.sleep(POLL_S)
     wait_for_visitors(client, node.id, settings.timeout_s)
     wait_for_balancers(client, drained_at, settings.timeout_s)
-
-
-def _finishing(client: Client, node_id: str) -> list[str]:
-    jobs = {job.name: job for job in client.jobs()}
-    live = (one for one in client.tasks(node=node_id) if not (one.state in ENDED or one.standby))
-    return sorted(task.name for task in live if _ends_by_itself(task, jobs.get(task.job)))
 
 
 def _restart(host: Host, timeout_s: float) -> None:

@@ -24,7 +24,7 @@ CLOSED_TO_APPS = """GET /v1/nodes/{node}/compose-volumes, GET /v1/nodes/{node}/a
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}, GET /v1/nodes/{node}/volume-space,
     GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/move,
     GET /v1/volumes/{volume}/restore, GET /v1/volume-operations,
-    GET /v1/volumes/{volume}/failover,
+    GET /v1/volumes/{volume}/failover, POST /v1/nodes/{node}/drain/progress,
     GET /v1/volumes/{volume}/import, GET /v1/volumes/{volume}/undo"""
 
 

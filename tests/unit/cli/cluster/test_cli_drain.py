@@ -2,120 +2,151 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import Mock
 
-import msgspec
 import pytest
 
+from cube.api.handlers.drains import PLACEMENT_WAIT_MS, drain_view
 from cube.api.render import explanation_view
 from cube.cli.commands.nodes import drain
-from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
+from cube.cli.commands.nodes.drain import DrainWatch
 from cube.cli.commands.nodes.node import _volume_loss_warnings
 from cube.cli.exits import CommandError
+from cube.cli.job_state import rollout_summary
+from cube.cli.waiting.progress import Lines
+from cube.cluster.state_feed import until
 from cube.model import commands as c
+from cube.model.deployment import DeploymentAction
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.lifecycle import NodeStatus
-from cube.model.task import PULLING
-from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
-from cube.model.views.tasks import TaskView
+from cube.model.lifecycle import Health, NodeStatus
+from cube.model.task import PULLING, Task
+from cube.model.views.nodes import DrainView, NodeChanged
 from cube.model.views.why import WhyView
 from tests.fakes.client import FakeClient
+from tests.fakes.clock import FakeTime
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
 from tests.support.command_line import cube
-from tests.unit.cli.jobs.test_cli_progress_output import TASK
 
-JOB = JobView(
-    name="j",
-    type="service",
-    version=1,
-    status="running",
-    spec={},
-    created_at=None,
-    groups={"g": GroupCounts(1)},
-    modified_index=1,
-)
+MOVING = DrainView(draining=True, done=False, moving=("j.g.0",))
 
 
-def task_on(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
-    return msgspec.structs.replace(
-        TASK, id=f"{node}{slot}", name=f"j.g.{slot}", slot=slot, node_id=node, **changes
+def start_drain(world: World) -> dict[str, bool]:
+    """Drain n1, and return the tasks that have to leave it."""
+    world.do(c.SetDrain(world.state.node_names["n1"], 300_000))
+    return progress(world, {}).seen
+
+
+def progress(world: World, seen: dict[str, bool], later_ms: int = 0) -> DrainView:
+    node = world.state.nodes[world.state.node_names["n1"]]
+    return drain_view(world.state, node, seen, world.now_ms + later_ms)
+
+
+def stop(world: World, task: Task) -> None:
+    world.do(c.StopTask(task.id))
+    world.report(task, "completed", released=True)
+
+
+def watch(*polls: DrainView, **answers: Any) -> None:
+    """Watch a drain for which the agent gives these responses, and then repeats the last."""
+    responses = iter(polls)
+    client = FakeClient(
+        drain_progress=lambda *_: next(responses, polls[-1]), volume_operations=[], **answers
     )
+    DrainWatch(client, "n1", Lines()).until_done(NodeChanged("a", "n1", True, 1), "5m", None)
 
 
-def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
-    """Return a fake client that serves the given task lists in order, repeating the last list."""
-    left = list(polls)
+async def test_api_and_command_line_report_the_same_result_of_a_drain() -> None:
+    world = World()
+    moved, unplaced = world.running(job_spec("shop", web={"count": 2}), "n1")
+    [finished] = world.running(job_spec("old"), "n1")
+    world.running(job_spec("report", "batch"), "n1")
+    path = "/v1/nodes/n1/drain/progress"
+    async with served(world) as api:
+        before = await api.post(path, {})
+        command = asyncio.create_task(cube(api, "node drain n1"))
+        await until(world, lambda state: bool(state.nodes[moved.node_id].drain_deadline_ms))
+        world.do(c.StopJob("old"))
+        for task in (moved, unplaced, finished):
+            stop(world, task)
+        world.now_ms += PLACEMENT_WAIT_MS
+        world.report(world.assign("shop", "web", [0], "n2")[0], "running")
+        after = await api.post(path, {"seen": before["seen"]})
+        done = await command
+    assert before["moving"] == ["old.web.0", "shop.web.0", "shop.web.1"]
+    assert after["done"] and not before["done"]
+    assert done.code == 3
+    assert after["moved"] == ["shop.web.0"] and "1 task moved from n1" in done.err
+    assert after["unplaced"] == ["shop.web.1"] and "placed elsewhere: shop.web.1\n" in done.err
+    assert after["finished"] == ["old.web.0"] and "1 task finished" in done.err
+    assert after["staying"] == after["finishing"] == ["report.web.0"]
+    assert "report.web.0 stays on n1" in done.err
 
-    def tasks(job: str = "", node: str = "") -> list[TaskView]:
-        found = left.pop(0) if len(left) > 1 else left[0]
-        return [task for task in found if node in ("", task.node_id)]
 
-    return FakeClient(job=JOB, task=polls[0][0], tasks=tasks, **answers)
+def test_drain_gives_a_stopped_task_a_moment_to_be_placed() -> None:
+    world = World()
+    [task] = world.running(job_spec("shop"), "n1")
+    seen = start_drain(world)
+    stop(world, task)
+    assert not progress(world, seen).done
+    assert progress(world, seen, PLACEMENT_WAIT_MS).done
+
+
+@pytest.mark.parametrize("health", [Health.HEALTHY, Health.UNHEALTHY])
+def test_drain_waits_for_a_replacement_only_if_the_task_was_healthy(health: Health) -> None:
+    world = World()
+    [task] = world.running(job_spec("shop"), "n1")
+    world.report(task, "running", health=health)
+    seen = start_drain(world)
+    stop(world, task)
+    [replacement] = world.assign("shop", "web", [0], "n2")
+    assert progress(world, seen, PLACEMENT_WAIT_MS).done == (health is Health.UNHEALTHY)
+    world.report(replacement, "running", health=Health.HEALTHY)
+    assert progress(world, seen).done
 
 
 @pytest.mark.parametrize(
-    ("then", "left"),
+    ("canaries", "rollout"),
     [
-        ([[task_on("b")]], DrainOutcome(("j.g.0",), (), ())),
-        ([[task_on("a", state="completed", desired="stop")]], DrainOutcome((), (), ("j.g.0",))),
-        ([[task_on(None, state="pending")]], DrainOutcome((), ("j.g.0",), ())),
-        ([[task_on(None, state="pending")], [task_on(None, state="pending")], [task_on("b")]],
-         DrainOutcome(("j.g.0",), (), ())),
+        (1, "canaries of v2 are healthy and awaiting promotion: 1 of 1"),
+        (0, "rollout of v2 is paused: 1 of 1"),
     ],
-    ids=["moved", "over", "no place", "placed a moment later"],
-)  # fmt: skip
-def test_drain_command_counts_a_task_as_moved_only_after_it_is_placed_on_another_node(
-    then: list[list[TaskView]], left: DrainOutcome, monkeypatch: pytest.MonkeyPatch
+)
+def test_drain_reports_tasks_blocked_by_a_rollout_instead_of_waiting(
+    canaries: int, rollout: str
 ) -> None:
-    monkeypatch.setattr(drain, "POLL_S", 0)
-    monkeypatch.setattr(drain, "PLACEMENT_WAIT_S", 0.2)
-    watch = DrainWatch(cluster([task_on("a")], *then), "a", "n1", None)
-    assert watch.until_empty() == left
-
-
-def test_drain_command_waits_until_the_replacement_of_a_serving_task_serves(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(drain, "POLL_S", 0)
-    old = [task_on("a", state="running", health="healthy")]
-    starting = [task_on("b", state="running", health="starting")]
-    client = cluster(old, old, *[starting] * 6, [task_on("b", state="running", health="healthy")])
-    assert DrainWatch(client, "a", "n1", None).until_empty().moved == ("j.g.0",)
-    assert client.tasks("j")[0].health == "healthy"
-    with pytest.raises(CommandError, match="timed out"):
-        DrainWatch(cluster(old, old, starting), "a", "n1", 0.05).until_empty()
+    world = World()
+    [old] = world.running(job_spec("shop"), "n1")
+    world.submit(job_spec("shop", web={"env": {"A": "1"}, "update": {"canaries": canaries}}))
+    beside = c.GroupPlacement(old.job_id, 2, "web", (0,), (0,), ((21_000,),), replaces=(old.id,))
+    n2 = world.state.node_names["n2"]
+    world.do(c.ApplyPlan(world.term, "seed", nodes=(n2,), placements=(beside,)))
+    [new] = world.state.tasks_of_node(n2)
+    world.report(new, "running", health=Health.HEALTHY)
+    if not canaries:
+        world.do(c.SteerDeployment("shop", 2, DeploymentAction.PAUSE))
+    result = progress(world, start_drain(world))
+    assert result.done and result.staying == ("shop.web.0",)
+    assert [rollout_summary(deployment) for deployment in result.held_by] == [rollout]
 
 
 @pytest.mark.parametrize(
-    ("status", "rollout"),
+    ("stuck", "error"),
     [
-        ("running", "canaries of v2 are healthy and awaiting promotion: 1 of 3"),
-        ("paused", "rollout of v2 is paused: 1 of 3"),
+        (MOVING, "timed out: 1 task still on n1"),
+        (DrainView(draining=True, done=False, starting=("j.g.0",)), "is not healthy yet"),
+        (DrainView(draining=True, done=False, moving_volumes=("db",)), "volume db is still on n1"),
+        (DrainView(draining=False, done=False), "was cancelled"),
     ],
 )
-def test_drain_command_reports_tasks_blocked_by_a_rollout_instead_of_waiting(
-    status: str, rollout: str
+def test_drain_command_fails_if_the_drain_does_not_finish(
+    stuck: DrainView, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    here, canary = task_on("a"), task_on("b", version=2)
-    deployment = DeploymentView(
-        id="j.v2",
-        job="j",
-        from_version=1,
-        version=2,
-        status=status,
-        deadline_at=None,
-        message="",
-        groups={"g": DeploymentGroupView(desired=3, healthy=1, canaries=1, promoted=False)},
-        created_at=None,
-        replaces=True,
-        awaits_promotion=status == "running",
-    )
-    polls = [here, canary, task_on("a", 1)], [here, canary, task_on("b", 1)]
-    watch = DrainWatch(cluster(*polls, deployment=deployment), "a", "n1", None)
-    assert watch.until_empty() == DrainOutcome(("j.g.1",), (), ())
-    assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
+    monkeypatch.setattr(drain, "time", FakeTime())
+    with pytest.raises(CommandError, match=error):
+        watch(stuck, why=WhyView("j", "running", (), 1))
 
 
 async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_before_stopping_them() -> (
@@ -172,7 +203,6 @@ def test_drain_reports_once_that_a_pull_has_failed_after_its_first_explanation(
         )
         return WhyView(job, "running", (explanation_view(found),), 1)
 
-    client = cluster(*[[task_on("a")]] * 8, [task_on("b")], why=why)
-    DrainWatch(client, "a", "a", None).until_empty()
+    watch(*[MOVING] * 5, DrainView(draining=True, done=True), why=why)
     lines = [line for line in capsys.readouterr().err.splitlines() if "pull" in line]
     assert lines == ["  j.g: pulling app on b", "  j.g: cannot pull app"]
