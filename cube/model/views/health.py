@@ -12,7 +12,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
-from cube.model.findings import FindingCode, Topic
+from cube.model.cluster_warnings import Topic
+from cube.model.finding_records import FindingCode
 from cube.model.network.addressing import MeshKind
 from cube.model.views.cluster import RaftView
 from cube.model.views.jobs import JobView

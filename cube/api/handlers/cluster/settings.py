@@ -32,7 +32,6 @@ from cube.model.dns import (
     DnsSettings,
 )
 from cube.model.errors import VolumeFailed
-from cube.model.findings import describe
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
@@ -163,7 +162,7 @@ async def _keep_or_restore(call: Call, address: str, previous: str) -> None:
         if holder_of(state):
             return
         for finding in address_findings(state):
-            why = describe(finding).detail
+            why = finding.detail
             deadline_s = min(deadline_s, now_s() + LAST_CHANCE_S)
         if now_s() >= deadline_s:
             ingress = msgspec.structs.replace(state.settings.ingress, address=previous)
