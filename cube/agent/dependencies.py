@@ -16,7 +16,6 @@ from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
 from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.launch import DriverInfo
-from cube.ports.backups import Backups
 from cube.ports.clock import Clock
 from cube.ports.cluster import MemberStats
 from cube.ports.datagrams import Datagrams
@@ -80,7 +79,6 @@ class Outside:
     ports: HostPorts
     launches: LaunchNetworks
     values: StoredValues
-    backups: Backups | None = None  # None if backups are disabled
     failures: FailureStore | None = None  # None if failed attempts are not kept
     # start time of the most recent lease that this node saved to disk
     leased_from_ms: int | None = None

@@ -16,13 +16,10 @@ from typing import Any
 
 import msgspec
 
-import cube
 from cube.agent.dependencies import Outside
 from cube.agent.metrics import NodeTelemetry
 from cube.agent.node_gc import image_settings, make_node_gc, retention_of
-from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.asyncutil.loop_supervisor import LoopSupervisor
-from cube.cluster.backups import BackupLoop
 from cube.cluster.gossip_loop import GossipLoop
 from cube.cluster.heartbeats import Heartbeats, Leases
 from cube.cluster.log_follower import LogFollower
@@ -122,7 +119,6 @@ class Node:
         self.gossip = self._make_gossip()
         self._member_list = MemberList(self.gossip, self._measure)
         self.task_probes = self._make_task_probes()
-        self._backups = self._make_backup_loop()
         self.leader_loop = self._make_leader_loop()
         self.voter_loop = self._make_voter_loop()
         self._follower = self._make_follower()
@@ -185,18 +181,6 @@ class Node:
             is_leader=lambda: self.log.status().leads,
             clock=self._outside.clock,
             send=self._outside.send_probe,
-        )
-
-    def _make_backup_loop(self) -> BackupLoop:
-        return BackupLoop(
-            node_id=self.id,
-            backups=self._outside.backups,
-            every_ms=self._config.backup.every_ms,
-            keep=self._config.backup.keep,
-            clock=self._outside.time,
-            state=self.state,
-            barrier=self.log.barrier,
-            encode=lambda state, now_ms: encoded(state, now_ms, cube.__version__),
         )
 
     def _make_leader_loop(self) -> LeaderLoop:
@@ -390,8 +374,8 @@ class Node:
             applied_index=self.log.status().applied_index,
             clock_off_ms=self._outside.time.off_ms(),
             failing=self.supervisor.failing,
-            backup_at_ms=max(self._backups.saved_at_ms, self.repository_saved_at_ms()),
-            backup_fault=self._backups.fault or self.repository_fault(),
+            backup_at_ms=self.repository_saved_at_ms(),
+            backup_fault=self.repository_fault(),
         )
 
     def _is_unfit(self, node_id: NodeId) -> bool:
@@ -480,7 +464,6 @@ class Node:
             "leases": self._leases.run(),
             "member_list": self._member_list.run(),
             "task_probes": self.supervisor.keep_running("task_probes", self.task_probes.run),
-            "backups": self._backups.run(),
             **self._measuring.loops(self.proposer),
             "registration": self.registration.run(),
             "drivers": self._watch_drivers(opening),

@@ -8,7 +8,6 @@ import importlib
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
 from cube.agent.base import Base
 from cube.agent.dependencies import Outside
@@ -16,7 +15,6 @@ from cube.agent.host import NodeHost
 from cube.agent.network import NodeNetworking
 from cube.agent.runtime.fatal_errors import exit_on_log_failure
 from cube.api.security.auth import Access
-from cube.cluster.adapters.backup_files import BackupFiles
 from cube.cluster.adapters.tcp_probes import send_probe
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.leader_clock import LeaderClock
@@ -124,25 +122,12 @@ def make_outside(
         ports=networking.held,
         launches=networking.launches,
         values=base.values,
-        backups=_backup_files(base),
         failures=FailureFiles(base.data_dir),
         leased_from_ms=read_lease(lease_file),
         write_lease=functools.partial(write_lease, lease_file, suspensions=Suspensions()),
         new_id=entropy.short_id,
         rng=entropy.new_rng(),
         load_scheduler=load_numpy,
-    )
-
-
-def _backup_files(base: Base) -> BackupFiles | None:
-    directory = base.config.backup.directory
-    if not directory:
-        return None
-    return BackupFiles(
-        Path(directory),
-        base.data_dir,
-        base.config.gc.disk_free_min_bytes,
-        lambda: base.keyring.known.cluster_key,
     )
 
 

@@ -20,7 +20,6 @@ from cube.config.settings import (
     HTTP_PORT,
     LOOPBACK,
     AuthSection,
-    BackupSection,
     BindSection,
     ClusterSection,
     Config,
@@ -64,7 +63,6 @@ BOOTSTRAP_MAX = 9
 WRITE_TIMEOUT_MS_MIN = 100
 # The MTU may range from the minimum that every host accepts (RFC 791) to the size of a jumbo frame.
 MTU_MIN, MTU_MAX = 576, 9_000
-BACKUP_MS_MIN = 60_000  # more frequent backups would leave little time for other work
 # With a shorter grace period, a pause in the Python interpreter could make a node appear dead.
 GRACE_MS_MIN = 1_000
 
@@ -84,7 +82,6 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "gc": GcSection,
     "network": NetworkSection,
     "images": ImagesSection,
-    "backup": BackupSection,
     "telemetry": TelemetrySection,
 }
 
@@ -110,8 +107,6 @@ _BOUNDS = {
     "images.port": (0, 65_535),
     "images.disk_percent": (0, 100),
     "images.keep_versions": (1, 1_000),
-    "backup.every": (BACKUP_MS_MIN, 0),
-    "backup.keep": (1, 1_000),
     "network.port": (1, 65_535),
     "network.mtu": (0, MTU_MAX),
 }
@@ -168,12 +163,6 @@ def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, ob
         data_dir = default_data_dir(env, is_root=os.geteuid() == 0)
         node = msgspec.structs.replace(config.node, data_dir=data_dir)
         config = msgspec.structs.replace(config, node=node)
-    backups = config.backup.directory
-    if backups and Path(backups).is_relative_to(os.path.abspath(config.node.data_dir)):
-        problem = f"{backups} is inside the data directory, so the backups would be lost with it"
-        raise BadConfig(
-            [ConfigError("backup.directory", problem, "choose a directory on another disk")]
-        )
     return config
 
 
@@ -217,12 +206,12 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         gc=_gc(section("gc")),
         network=_network(section("network")),
         images=_read_section(section("images"), ImagesSection),
-        backup=_backup(section("backup")),
         telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
         given_addresses=given_addresses,
         ignored_keys=tuple(ignored_keys),
     )
+    _refuse_backup_directory(root, env)
     drivers.close({"exec": "process", "containers": "docker"})
     root.close({"server": "bind", "log": "logs", "driver": "drivers", "insecure": "--insecure"})
     errors.raise_if_any()
@@ -511,14 +500,20 @@ def _gc(section: SectionReader) -> GcSection:
     return GcSection(**values)
 
 
-def _backup(section: SectionReader) -> BackupSection:
-    values = section.read(BackupSection, _BOUNDS)
-    if not section.has("directory") and (section.has("every") or section.has("keep")):
-        section.error("directory", "is required for backups", "choose a directory on another disk")
-    elif values["directory"] and not values["directory"].startswith("/"):
-        section.error("directory", f"{shown(values['directory'])} must begin with /")
-    section.close({"dir": "directory", "path": "directory", "interval": "every"})
-    return BackupSection(**values)
+def _refuse_backup_directory(root: Table, env: Mapping[str, str]) -> None:
+    """Report 0.4.0's backup directory as an error, so that backups cannot stop unnoticed.
+
+    The rest of [backup] is ignored, because it had no effect without a directory.
+    """
+    problem = "backups to a directory are no longer supported"
+    hint = (
+        "remove this setting, and use `cube cluster settings volume_repository=URL`, or run "
+        "`cube raft snapshot save FILE` regularly; existing backups can still be restored"
+    )
+    if root.table("backup").raw("directory"):
+        root.errors.add("backup.directory", problem, hint)
+    if env.get("CUBE_BACKUP_DIRECTORY"):
+        root.errors.add("CUBE_BACKUP_DIRECTORY", problem, hint)
 
 
 def _network(section: SectionReader) -> NetworkSection:

@@ -223,18 +223,6 @@ class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
     keep_versions: int = 10
 
 
-class BackupSection(msgspec.Struct, frozen=True, kw_only=True):
-    """The [backup] section, for snapshots of the cluster's state.
-
-    An empty `directory` disables backups. `keep` is the number of this cluster's snapshots to keep
-    in the directory, regardless of which node wrote them.
-    """
-
-    directory: str = ""
-    every_ms: int = 86_400_000
-    keep: int = 7
-
-
 class TelemetrySection(msgspec.Struct, frozen=True, kw_only=True):
     """The [telemetry] section, which has no keys yet."""
 
@@ -260,7 +248,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     gc: GcSection = GcSection()
     network: NetworkSection = NetworkSection()
     images: ImagesSection = ImagesSection()
-    backup: BackupSection = BackupSection()
     telemetry: TelemetrySection = TelemetrySection()
     insecure: bool = False
     given_addresses: frozenset[str] = frozenset()

@@ -222,8 +222,6 @@ def test_secure_cluster_can_be_recovered_and_restored_from_backup(
         shutil.rmtree(node.directory)
     first.terminate()
     cluster.cube("cluster", "recover", "--data-dir", str(first.directory), "--yes", at=first)
-    backups.mkdir()
-    cluster.environment["CUBE_BACKUP_DIRECTORY"] = str(backups)
     cluster.start(first)
     wait_for("it is ready", first.is_ready)
     assert jobs_at(first) == {"x"}
@@ -239,7 +237,8 @@ def test_secure_cluster_can_be_recovered_and_restored_from_backup(
     assert len(cluster.voters(3)) == 3
     # Simulate the loss of all machines, then restore the newest backup on a host that has only the
     # keys.
-    wait_for("a backup is there", lambda: first.get("/v1/status")["last_backup_at"])
+    backups.mkdir()
+    cluster.cube("raft", "snapshot", "save", str(backups / "cube-1.snapshot"), at=first)
     for node in cluster.running():
         node.kill()
     new = cluster.add("n4")

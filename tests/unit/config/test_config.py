@@ -203,9 +203,6 @@ def test_every_agent_flag_sets_its_config_value() -> None:
         ({"scheduler": {"policy": "best"}}, "scheduler.policy", "epvm"),
         ({"scheduler": {"preemption": "on"}}, "scheduler.preemption", "true or false"),
         ({"logs": {"files": 0}}, "logs.files", "between 1 and 100"),
-        ({"backup": {"every": "1d"}}, "backup.directory", "is required for backups"),
-        ({"backup": {"directory": "b"}}, "backup.directory", "must begin with /"),
-        ({"backup": {"directory": "/b", "every": "1s"}}, "backup.every", "at least 1m"),
         ({"gc": {"x": 1}}, "gc.x", "unknown key"),
         ({"gc": {"disk_free_min": "a bit"}}, "gc.disk_free_min", "is not a size"),
         ({"gc": {"image_disk_percent": 101}}, "gc.image_disk_percent", "between 0 and 100"),
@@ -251,14 +248,25 @@ def test_misspelt_obsolete_key_is_rejected_without_suggesting_the_obsolete_key()
     assert not any("share" in error.hint.lower() for error in errors)
 
 
-def test_backup_directory_inside_data_directory_is_rejected(tmp_path: Path) -> None:
-    file = tmp_path / "cube.toml"
-    file.write_text('[backup]\ndirectory = "/var/lib/cube/backups"\n')
-    assert load(file, {}, {"data_dir": "/var/lib/other"}).backup.keep == 7
-    with pytest.raises(
-        BadConfig, match="is inside the data directory, so the backups would be lost with it"
-    ):
-        load(file, {}, {"data_dir": "/var/lib/cube"})
+@pytest.mark.parametrize(
+    ("tree", "env", "place"),
+    [
+        ({"backup": {"directory": "/b", "keep": 3}}, {}, "backup.directory"),
+        ({}, {"CUBE_BACKUP_DIRECTORY": "/b", "CUBE_BACKUP_KEEP": "3"}, "CUBE_BACKUP_DIRECTORY"),
+    ],
+)
+def test_backup_directory_is_refused_with_its_replacements(
+    tree: object, env: dict[str, str], place: str
+) -> None:
+    with pytest.raises(BadConfig) as raised:
+        build(tree, env, {})
+    [error] = raised.value.errors
+    assert error.path == place
+    assert "volume_repository" in error.hint and "cube raft snapshot save" in error.hint
+
+
+def test_backup_section_copied_from_the_old_example_is_ignored() -> None:
+    assert build({"backup": {"directory": "", "every": "1d", "keep": 7}}, {}, {}) == DEFAULT
 
 
 def test_config_errors_name_the_offending_flag_or_environment_variable_or_key() -> None:

@@ -234,8 +234,8 @@ def restore(
     --repository is the cluster's volume_repository, which holds the state, the keys and the pushed
     images. This command restores them, and prints the commands that restore the volumes.
 
-    BACKUPS is a directory, such as the one configured in [backup]. The newest backup in it that is
-    signed with the cluster key is restored.
+    BACKUPS is a directory of files named cube-*.snapshot. The newest one that is signed with the
+    cluster key is restored.
 
     Secrets in FILE are encrypted with the cluster key, which FILE does not include. You therefore
     need a copy of keys.json from one of the nodes.

@@ -414,11 +414,14 @@ def test_restore_from_directory_skips_forged_backups_even_with_yes_flag(tmp_path
     save(backups / "cube-2-unsigned.snapshot", forged, None)
     save(backups / "cube-3-former-key.snapshot", forged, former_key)
     os.mkfifo(backups / "cube-4-pipe.snapshot")
+    (backups / "cube-5-link.snapshot").symlink_to(save(tmp_path / "outside", forged))
+    (backups / "cube-6-directory.snapshot").mkdir()
+    os.truncate(save(backups / "cube-7-huge.snapshot", forged), 1 << 36)
     keys = keys_file(tmp_path / "k", msgspec.structs.replace(KEYS, other_cluster_key=former_key))
     done = cube_alone(
         "cluster", "restore", backups, "--keys", keys, "--data-dir", tmp_path / "data"
     )
-    assert (done.code, done.err.count("skipped ")) == (0, 3), done.err
+    assert (done.code, done.err.count("skipped ")) == (0, 6), done.err
     assert "are valid again" in done.err
     state = restored_state(tmp_path / "data")[1]
     assert ("newest" in state.job_names, state.trust.tokens) == (True, {})
