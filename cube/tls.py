@@ -28,7 +28,7 @@ def new_context(protocol: int) -> ssl.SSLContext:
 
     The context uses OpenSSL's default verify flags on every Python version.
     `ssl.create_default_context()` is stricter since 3.13: it rejects certificates that lack an
-    authority key identifier, and manually configured Docker engines often use such certificates.
+    authority key identifier, and manually configured servers often use such certificates.
     """
     context = _Context(protocol)
     # Some Python builds, such as Debian 12's, set this option by default. The option does not exist

@@ -13,6 +13,7 @@ from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.agent.sites import NodeSites
 from cube.config import Config, Switch
+from cube.drivers.docker.engine.settings import DEFAULT_SOCKET
 from cube.model.cluster import port_key
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
@@ -33,7 +34,6 @@ from cube.network.resolver import Resolver
 from cube.worker.adapters.held_ports import HeldPorts
 from cube.worker.launch_networks import LaunchNetworks
 
-ENGINE_SOCKET = "unix:///var/run/docker.sock"  # the Docker Engine's default socket
 # number of attempts (up to 20 s each) before the node continues without the task network
 INSPECTIONS_MAX = 5
 INSPECTION_PAUSE_S = 1.0
@@ -77,12 +77,11 @@ class NodeNetworking:
         self._probes = PathProbes(
             probe, self._network, lambda: self._loop.real, base.state, base.facts_changed.set
         )
-        self._sites = NodeSites(base, self._remote_engine_reason)
+        self._sites = NodeSites(base)
         self.floating = self._sites.floating
         self.traffic = self._sites.traffic
         self._egress: EgressLoop | None = None
-        is_able = os.geteuid() == 0 and find("nft") and not self._remote_engine_reason()
-        if is_able and not base.config.insecure:
+        if os.geteuid() == 0 and find("nft") and not base.config.insecure:
             egress = LinuxEgress(base.disk, wanted.interface, self.identities)
             self._egress = EgressLoop(base.node_id, base.feed, egress)
         self.launches = LaunchNetworks(
@@ -95,11 +94,6 @@ class NodeNetworking:
             is_local=host.is_local,
             egress=self._egress,
         )
-
-    def _remote_engine_reason(self) -> str:
-        engine = engine_of(self._config, os.environ)
-        is_here = engine.startswith("unix://")
-        return "" if is_here else f"this node's Docker Engine is at {engine}, not on the same host"
 
     def facts(self) -> Mesh:
         """Return `mesh` updated with the current port conflicts and probe results."""
@@ -225,10 +219,6 @@ async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
     return mesh
 
 
-def engine_of(config: Config, env: Mapping[str, str]) -> str:
-    return config.drivers.docker.host or env.get("DOCKER_HOST") or ENGINE_SOCKET
-
-
 def mesh_if_unsupported(
     config: Config, env: Mapping[str, str], had_network: Callable[[], bool]
 ) -> Mesh | None:
@@ -246,9 +236,7 @@ def mesh_if_unsupported(
         return Mesh(MeshKind.ENGINE, reason="the cluster was created with --insecure")
     if is_loopback(config.bind.advertise or config.bind.address):
         return Mesh(MeshKind.ENGINE, reason="other hosts cannot reach its loopback address")
-    engine = engine_of(config, env)
-    if not engine.startswith("unix://"):
-        return Mesh(MeshKind.ENGINE, reason=f"its Docker Engine is at {engine}, not on this host")
+    engine = config.drivers.docker.host or env.get("DOCKER_HOST") or f"unix://{DEFAULT_SOCKET}"
     if not had_network() and not os.path.exists(engine.removeprefix("unix://")):
         return Mesh(MeshKind.NONE, reason=f"there is no Docker Engine at {engine}")
     return None

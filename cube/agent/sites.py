@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
@@ -33,12 +32,7 @@ class NodeSites:
     `loop` is created early, because it is needed to launch the proxy.
     """
 
-    def __init__(self, base: Base, why_not: Callable[[], str]) -> None:
-        """Create the loop that serves sites on this node.
-
-        `why_not` returns the reason why this node's containers cannot mount host directories, or ""
-        if they can.
-        """
+    def __init__(self, base: Base) -> None:
         self._base = base
         self.traffic = TrafficLoop(
             states=base.feed,
@@ -54,7 +48,6 @@ class NodeSites:
             certificates=X509SiteCertificates(),
             values=base.values,
             clock=base.clock,
-            why_not=why_not,
             on_sites=self.traffic.on_sites,
         )
         self.floating = FloatingLoop(

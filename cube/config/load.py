@@ -34,6 +34,7 @@ from cube.config.settings import (
     RaftSection,
     ReservedSection,
     SchedulerSection,
+    Switch,
     TelemetrySection,
 )
 from cube.gossip.settings import GossipSettings
@@ -189,7 +190,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
     # these labels are merged with the labels in the file and do not replace them
     labels = layers["node"].pop("labels", None)
     insecure = bool(flags.get("insecure"))
-    docker = _docker(section("drivers.docker"))
+    docker = _docker(section("drivers.docker"), env)
     process = _process(section("drivers.process"))
     bind = section("bind")
     given_addresses = frozenset(key for key in ("address", "advertise", "public") if bind.raw(key))
@@ -443,7 +444,7 @@ def _auth(section: SectionReader) -> AuthSection:
     return settings
 
 
-def _docker(section: SectionReader) -> DockerSection:
+def _docker(section: SectionReader, env: Mapping[str, str]) -> DockerSection:
     values = section.read(DockerSection, _BOUNDS)
     for permission in values["allow"]:
         if permission not in ALLOW_WORDS:
@@ -452,6 +453,13 @@ def _docker(section: SectionReader) -> DockerSection:
                 f"{shown(permission)} is not accepted",
                 "accepted: " + ", ".join(ALLOW_WORDS),
             )
+    host = values["host"] or env.get("DOCKER_HOST")
+    if host and not host.startswith("unix://") and values["enabled"] is not Switch.OFF:
+        section.errors.add(
+            section.at("host") if values["host"] else "DOCKER_HOST",
+            f"{shown(host)} is not a unix:// address; remote Docker Engines are no longer supported",
+            "run the agent on the engine's host, and remove this setting or use unix:///PATH",
+        )
     section.close({"socket": "host"})
     return DockerSection(**values)
 

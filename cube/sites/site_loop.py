@@ -50,21 +50,15 @@ class SiteLoop:
         certificates: SiteCertificates,
         values: StoredValues,
         clock: Clock,
-        why_not: Callable[[], str],
         on_sites: Callable[[ClusterState, Sequence[Site]], None] = lambda *_: None,
     ) -> None:
-        """Set up the loop.
-
-        `why_not` returns the reason why this node's containers cannot mount host directories, or ""
-        if they can. `on_sites` is told about sites before the proxy serves them.
-        """
+        """Set up the loop. `on_sites` is told about sites before the proxy serves them."""
         self._node_id = node_id
         self._states = states
         self._proxy = proxy
         self._certificates = certificates
         self._values = values
         self._clock = clock
-        self._why_not = why_not
         self._on_sites = on_sites
         self._announced: tuple[object, object] = (None, None)  # the sites and the ids of jobs
         self._planner = SitePlanner(node_id)
@@ -193,8 +187,6 @@ class SiteLoop:
         """
         if launch.job != INGRESS_JOB:
             return launch
-        if reason := self._why_not():
-            raise DriverFailed("no_directory", reason, transient=False)
         state = self._states.state
         if not _is_trusted_task(state, launch.task_id):
             reason = f"this version of {INGRESS_JOB} or its image did not come from an operator"

@@ -21,7 +21,7 @@ class DiskPressure:
 
     `data_dir` holds the Raft log, as well as the output and files of process tasks. A driver's
     `root` holds the data of that driver's tasks. `free_bytes` returns the free space at a path, or
-    None if the path is not on this host (as with a remote engine). `inodes` likewise returns the free
+    None if the path is not on this host (as with Docker Desktop). `inodes` likewise returns the free
     and the total inodes.
     """
 

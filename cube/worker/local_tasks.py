@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 # maximum number of concurrent exec sessions; each session uses a process, a connection and buffers
 SESSIONS_MAX = 32
 # Maximum number of concurrent stats requests per driver. They may use only half of a driver's
-# threads, so that tasks can still start. A remote engine takes a second per request.
+# threads, so that tasks can still start. The engine may take a second per request.
 STATS_REQUESTS_MAX = 4
 CPU_SAMPLES_TIMEOUT_S = 2.0  # the leader waits a second longer
 # Maximum number of concurrent lookups of a task's port, which leaves most of the drivers' threads

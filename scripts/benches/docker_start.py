@@ -47,7 +47,7 @@ class Bare:
 
     def __init__(self, host: str, in_flight: int) -> None:
         self._in_flight = in_flight
-        self.client: Any = transport.connect({"base_url": host}, 60)
+        self.client: Any = transport.connect(host.removeprefix("unix://"), 60)
         self._created_count = 0
 
     def run(self, count: int) -> float:

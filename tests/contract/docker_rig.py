@@ -41,7 +41,7 @@ def shell(launch: Launch, script: str) -> Launch:
 
 def connect(host: str) -> docker.APIClient:
     """Return a plain Docker client, for inspecting the engine independently of the driver."""
-    return transport.connect({"base_url": host}, PROBE_S)
+    return transport.connect(host.removeprefix("unix://"), PROBE_S)
 
 
 @functools.cache

@@ -112,8 +112,8 @@ def end_tasks(directory: Path) -> None:
     from cube.config import load
 
     for data_dir in sorted(path for path in directory.glob("n*") if path.is_dir()):
-        config = load(None, os.environ, {"insecure": True, "data_dir": str(data_dir)})
         try:
+            config = load(None, os.environ, {"insecure": True, "data_dir": str(data_dir)})
             ended = end_tasks_now(config)
         except CubeError as error:
             note(f"{data_dir.name}: some tasks may still be running: {error}")

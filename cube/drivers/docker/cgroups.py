@@ -1,7 +1,7 @@
 """Read a container's resource usage directly from this host's cgroups.
 
-This is immediate, whereas the engine takes up to a second. It does not work for containers on
-another host, or if this process sees different cgroups than the engine does.
+This is immediate, whereas the engine takes up to a second. It does not work if this process
+sees different cgroups than the engine does.
 """
 
 from __future__ import annotations

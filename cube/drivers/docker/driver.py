@@ -183,7 +183,7 @@ class DockerDriver:
         self._on_change = on_change
         engine = self._maybe_engine = Engine(self._settings, self._on_answer)
         engine.report_hangs_over(self._rescan_soon)
-        self._guards.open(engine.where)
+        self._guards.open(engine.socket_path)
         self._footprints = Footprints(self._settings.data_dir, engine.address)
         self._maybe_images = Images(engine, self._settings, self._registry)
         self._maybe_images.on_pulled = lambda pulled: self._on_pulled(pulled)

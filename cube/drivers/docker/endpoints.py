@@ -62,7 +62,7 @@ def endpoints(
 def traffic_meter(
     client: Client, labels: NodeLabels, task_id: TaskId, attempt: int
 ) -> ProcessMeter:
-    """Return a container's meter, which sees nothing if the engine runs on another host."""
+    """Return a container's meter, which sees nothing if the engine runs in a virtual machine."""
     inspected = containers.running(client, labels, task_id, attempt)
     return ProcessMeter(inspected["State"]["Pid"] if cgroup_directories(inspected) else 0)
 

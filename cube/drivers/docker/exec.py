@@ -180,8 +180,8 @@ async def kill_exec(engine: Engine, prepared: Prepared) -> None:
     try:
         pid = await _pid_of(engine, prepared)
         if not _is_in(pid, prepared.container_id):
-            if pid:  # the process is on another host and cannot be killed from here
-                log.warning("docker_exec_left_running exec=%s reason=other_host", prepared.exec_id)
+            if pid:  # the process is in another pid namespace and cannot be killed from here
+                log.warning("docker_exec_left_running exec=%s reason=not_visible", prepared.exec_id)
             return
         with _open_pidfd(pid) as pidfd:
             # Check the pid again with the pidfd open, to rule out that it was reused by another
@@ -269,8 +269,7 @@ async def _pid_of(engine: Engine, prepared: Prepared) -> int:
 def _is_in(pid: int, container_id: str) -> bool:
     """Return True if the local process with this pid belongs to the container.
 
-    The pid may refer to an unrelated process if the engine is on another host or in another pid
-    namespace.
+    The pid may refer to an unrelated process if the engine is in another pid namespace.
     """
     try:
         return pid > 1 and container_id in Path(f"/proc/{pid}/cgroup").read_text()

@@ -197,7 +197,7 @@ class ExitTracker:
         rebooted.
         """
         if seen.state is RunState.RUNNING and not seen.oom_kills:
-            # For an engine on another host, events are the only source of OOM counts.
+            # If the container's cgroup is not visible, events are the only source of OOM counts.
             ooms = self._record_for(seen.task_id, seen.attempt).ooms
             return msgspec.structs.replace(seen, oom_kills=ooms) if ooms else seen
         if seen.state is not RunState.EXITED:
@@ -270,7 +270,7 @@ def _still_listens(engine: Engine) -> None:
     connections. When this probe fails, those connections are dropped so that no new work starts on
     them.
     """
-    transport.connect(engine.where, PROBE_S).close()
+    transport.connect(engine.socket_path, PROBE_S).close()
 
 
 def read_history(client: Client) -> EventHistory:

@@ -2,7 +2,7 @@
 
 The kernel names each container's cgroup after its id, so one file per task records that id before
 the container starts. Finding no process proves something only if the engine's containers are
-visible here at all, which a remote engine's are not, and if no record is missing. The file
+visible here at all, which those in a VM are not, and if no record is missing. The file
 WITNESS says that both hold. The files survive a restart of the agent, and a reboot.
 """
 

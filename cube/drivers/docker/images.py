@@ -442,7 +442,7 @@ class Images:
         return DriverFailed(
             "registry_unreachable",
             f"{prefix}: the Docker Engine at {self._engine.address} cannot reach this node's registry at "
-            f"{address}, because it runs on another host or in a separate network (rootless, virtual "
+            f"{address}, because it runs in a separate network (rootless, virtual "
             "machine); run the agent where the engine runs, or use a registry that the engine can reach",
             transient=True,
         )

@@ -53,7 +53,7 @@ class Processor(NamedTuple):
 def processor_of(engine: Mapping[str, str], architecture: str = "") -> Processor:
     """Describe a node, given its Docker driver's attributes and its `node.arch`.
 
-    The engine's architecture counts, because the engine may be on another machine. It is unknown
+    The engine's architecture counts, because the engine may be in a virtual machine. It is unknown
     while the engine is down.
     """
     emulated = tuple(filter(None, engine.get(EMULATES, "").split(",")))

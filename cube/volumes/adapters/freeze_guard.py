@@ -21,7 +21,6 @@ from pathlib import Path
 
 import docker
 import docker.errors
-import docker.utils
 import msgspec
 
 from cube.drivers.docker.engine.failures import ENGINE_ERRORS
@@ -47,9 +46,9 @@ CGROUP_SWITCHES = {"freezer.state": ("THAWED", "FROZEN"), "cgroup.freeze": ("0",
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The containers to freeze, and for how long. An empty `host` means the default Docker host."""
+    """The containers to freeze, and for how long."""
 
-    host: str
+    engine_socket: str
     containers: tuple[str, ...]
     limit_ms: int
 
@@ -160,9 +159,8 @@ def _write_line(line: bytes) -> None:
 
 def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
     """Freeze and then thaw the containers. Do nothing if `wait_for_start` returns b"" (EOF)."""
-    where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
     try:
-        client = connect(where, REQUEST_TIMEOUT_S)
+        client = connect(order.engine_socket, REQUEST_TIMEOUT_S)
     except ENGINE_ERRORS:
         _write_line(NOT_FROZEN)
         return

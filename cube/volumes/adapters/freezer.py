@@ -149,9 +149,8 @@ class Freezer:
             detail = f"cannot start the freeze guard: {error.strerror}"
             raise VolumeFailed(FailureCode.ENGINE, detail) from None
         stack.push_async_callback(self._end_guard, guard, containers)
-        where = self._toolbox.engine.where
-        host = "" if where.get("tls") else str(where.get("base_url") or "")
-        order = msgspec.json.encode(freeze_guard.Order(host, containers, limit_ms))
+        engine_socket = self._toolbox.engine.socket_path
+        order = msgspec.json.encode(freeze_guard.Order(engine_socket, containers, limit_ms))
         if await _exchange(guard, order + b"\n") != freeze_guard.READY:
             raise VolumeFailed(FailureCode.ENGINE, "the freeze guard did not start")
         return guard

@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 import docker.errors
-import docker.utils
 
 from cube.drivers.docker.engine.connection import (
     HEAD_BYTES_MAX,
@@ -571,22 +570,9 @@ async def _attach_socket(
 ) -> socket.socket:
     """Attach to a command's streams through the engine. Return a socket that `stack` will close."""
     loop, client = asyncio.get_running_loop(), await engine.connected_client()
-    base_url = str(engine.where.get("base_url") or "")
-    url = str(docker.utils.parse_host(base_url, tls=bool(engine.where.get("tls"))))
-    parts = urllib.parse.urlsplit(url)
-    address: Any
-    if parts.scheme == "http+unix":
-        family, address = socket.AF_UNIX, "/" + url.partition("://")[2].lstrip("/")
-    elif parts.scheme == "http":
-        found = await loop.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
-        family, _, _, _, address = found[0]
-    else:
-        raise ValueError(
-            "moving a volume requires a container engine that listens on a Unix socket"
-        )
-    streams = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+    streams = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
     streams.setblocking(False)
-    await loop.sock_connect(streams, address)
+    await loop.sock_connect(streams, engine.socket_path)
     fields = {**UPGRADE, "Content-Type": "application/json", "Content-Length": len(body)}
     headers = "".join(f"{key}: {value}\r\n" for key, value in fields.items())
     request = f"POST /v{client.api_version}/{path} HTTP/1.1\r\nHost: docker\r\n{headers}\r\n{body}"

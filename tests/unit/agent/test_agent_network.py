@@ -24,7 +24,6 @@ REACHABLE = {"bind": {"advertise": "10.0.0.1"}}
         ({"drivers": {"docker": {"enabled": False}}}, {}, MeshKind.NONE),
         ({"bind": {"advertise": "127.0.0.1"}}, {"insecure": True}, MeshKind.ENGINE),
         ({"bind": {"advertise": "127.0.0.1"}}, {}, MeshKind.ENGINE),
-        ({"drivers": {"docker": {"host": "tcp://10.0.0.9:2376"}}}, {}, MeshKind.ENGINE),
         ({"drivers": {"docker": {"host": "unix:///nowhere/docker.sock"}}}, {}, MeshKind.NONE),
     ],
 )

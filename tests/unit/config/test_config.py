@@ -269,6 +269,29 @@ def test_backup_section_copied_from_the_old_example_is_ignored() -> None:
     assert build({"backup": {"directory": "", "every": "1d", "keep": 7}}, {}, {}) == DEFAULT
 
 
+@pytest.mark.parametrize(
+    ("docker", "env", "place"),
+    [
+        ({"host": "tcp://10.0.0.9:2376"}, {}, "drivers.docker.host"),
+        ({}, {"CUBE_DRIVERS_DOCKER_HOST": "10.0.0.9:2375"}, "CUBE_DRIVERS_DOCKER_HOST"),
+        ({}, {"DOCKER_HOST": "ssh://root@10.0.0.9"}, "DOCKER_HOST"),
+    ],
+)
+def test_remote_engine_is_refused_under_the_name_of_its_setting(
+    docker: object, env: dict[str, str], place: str
+) -> None:
+    with pytest.raises(BadConfig) as raised:
+        build({"drivers": {"docker": docker}}, env, {})
+    [error] = raised.value.errors
+    assert error.path == place and "run the agent on the engine's host" in error.hint
+
+
+@pytest.mark.parametrize("docker", [{"enabled": False}, {"host": "unix:///run/docker.sock"}])
+def test_remote_docker_host_is_ignored_if_the_agent_would_not_use_it(docker: object) -> None:
+    tree = {"drivers": {"docker": docker}}
+    assert build(tree, {"DOCKER_HOST": "tcp://10.0.0.9:2376"}, {}) == build(tree, {}, {})
+
+
 def test_config_errors_name_the_offending_flag_or_environment_variable_or_key() -> None:
     env = {"CUBE_RAFT_VOTERS": "four", "CUBE_RAFT_VOTER": "3", "CUBE_DATA_DIR": "a\x00b"}
     flags = {"http": 0, "label": ("nonsense",), "advertise": "10.0.0.1", "insecure": True}

@@ -34,7 +34,6 @@ class World:
         self.cluster = MeshCluster("a")
         self.values = stored_values(lambda: self.cluster.state)
         self.proxy = FakeSiteProxy()
-        self.far = ""
         self.loop = SiteLoop(
             node_id=NodeId("id-a"),
             states=self.cluster,
@@ -42,7 +41,6 @@ class World:
             certificates=X509SiteCertificates(),
             values=self.values,
             clock=FakeClock(),
-            why_not=lambda: self.far,
         )
 
     def site(self, *hosts: str) -> None:
@@ -190,9 +188,6 @@ def test_only_proxy_tasks_mount_the_directory_with_the_current_site_config() -> 
     [mount] = world.loop.ready(launch(INGRESS_JOB, task.id)).own_mounts
     assert mount == MountSpec(MountType.BIND, "/run/cube", "/data/proxy/config", read_only=True)
     assert b"shop.org" in world.proxy.serving
-    world.far = "its engine is elsewhere"
-    with pytest.raises(DriverFailed, match="elsewhere"):
-        world.loop.ready(launch(INGRESS_JOB))
 
 
 def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_start() -> None:

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from cube.tls import new_context, unauthenticated_context
-from tests.support.engine_certificates import make_certificates
+from tests.support.site_certificates import signed
 
 
 def test_broken_pipe_is_not_raised_again_by_another_connection(tmp_path: Path) -> None:
-    make_certificates(tmp_path)
+    (tmp_path / "server.pem").write_bytes(signed("shop.org"))
     server = new_context(ssl.PROTOCOL_TLS_SERVER)
-    server.load_cert_chain(tmp_path / "server.pem", tmp_path / "server-key.pem")
+    server.load_cert_chain(tmp_path / "server.pem")
     server.num_tickets = 0  # as in the agent; reading a ticket would hide the fault
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as pool:
 

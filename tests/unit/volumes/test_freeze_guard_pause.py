@@ -41,5 +41,5 @@ def test_pause_fails_when_another_try_cannot_help(
 def test_guard_answers_instead_of_crashing_when_the_engine_is_gone(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    guard(Order(f"unix://{tmp_path}/docker.sock", ("db",), 1_000), lambda: b"\n")
+    guard(Order(f"{tmp_path}/docker.sock", ("db",), 1_000), lambda: b"\n")
     assert capfdbinary.readouterr() == (NOT_FROZEN, b"")

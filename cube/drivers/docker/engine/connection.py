@@ -10,13 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import ssl
 import time
 import urllib.parse
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
 
-import docker.utils
 import h11
 
 from cube.drivers.docker.engine.engine import CONNECT_S, Engine
@@ -29,9 +26,7 @@ from cube.drivers.docker.engine.failures import (
 )
 from cube.drivers.docker.engine.frames import Chunks, Frames, terminal_entries
 from cube.drivers.docker.engine.operations import OTHER
-from cube.drivers.docker.engine.tls import TlsStream
 from cube.model.errors import DriverFailed
-from cube.tls import client_context
 
 HEAD_BYTES_MAX = 64 * 1024  # limit on response headers and on a chunk's header line
 # size limit for the body of an error response; the last read may go past it
@@ -54,17 +49,9 @@ class Connection:
     Its methods may raise the errors in `CONNECTION_ERRORS`.
     """
 
-    def __init__(
-        self,
-        reader: asyncio.StreamReader | TlsStream,
-        writer: asyncio.StreamWriter | TlsStream,
-        *,
-        host: str = "docker",
-        path_prefix: str = "",
-    ) -> None:
-        # the host and path prefix are needed if the engine is behind a proxy
-        self._host, self._path_prefix = host, path_prefix
-        self._reader, self._writer = reader, writer
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
         # stream data that arrived together with the headers of a protocol upgrade response
         self._early = b""
@@ -87,8 +74,7 @@ class Connection:
         await self.read_head()
 
     async def begin(self, method: str, target: str, headers: dict[str, str]) -> None:
-        fields = [("Host", self._host), *headers.items()]
-        target = self._path_prefix + target
+        fields = [("Host", "docker"), *headers.items()]
         await self._send(h11.Request(method=method, target=target, headers=fields))
 
     async def send(self, data: bytes) -> None:
@@ -229,7 +215,7 @@ async def open_stream(
     if query:
         target += f"?{urllib.parse.urlencode(query)}"
     started_s = time.monotonic()
-    connection = await _open(engine.where)
+    connection = await _open(engine)
     try:
         connection.idle_timeout_s = idle_timeout_s
         await connection.request(method, target, headers or {}, body)
@@ -243,58 +229,12 @@ async def connect(engine: Engine) -> Connection:
     """Open a connection to the engine, or raise DriverFailed."""
     await engine.check()
     try:
-        return await _open(engine.where)
+        return await _open(engine)
     except CONNECTION_ERRORS as error:
         reason = str(error) or "timed out"
         raise engine_down(f"the Docker Engine at {engine.address}: {reason}") from None
 
 
-def engine_url(where: Mapping[str, Any]) -> str:
-    """Return the path of the engine's socket, or else its HTTP or HTTPS URL.
-
-    `where` holds the Docker SDK's `base_url` and `tls` arguments.
-    """
-    url: str = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
-    scheme, _, rest = url.partition("://")
-    if scheme == "http+unix":
-        return "/" + urllib.parse.unquote(rest).lstrip("/")
-    if scheme in ("http", "https"):
-        return url
-    raise DriverFailed(
-        "not_supported", f"unsupported Docker Engine address: {scheme}://", transient=False
-    )
-
-
-async def _open(where: dict[str, Any]) -> Connection:
-    url = engine_url(where)
+async def _open(engine: Engine) -> Connection:
     async with asyncio.timeout(CONNECT_S):
-        if url.startswith("/"):
-            return Connection(*await asyncio.open_unix_connection(url))
-        return await _open_tcp(url, _context(where) if url.startswith("https:") else None)
-
-
-async def _open_tcp(url: str, tls: ssl.SSLContext | None) -> Connection:
-    parts = urllib.parse.urlsplit(url)
-    host, port = parts.hostname or "localhost", parts.port
-    reader, writer = await asyncio.open_connection(host, port)
-    if tls is None:
-        return Connection(reader, writer, host=parts.netloc, path_prefix=parts.path)
-    stream = TlsStream(reader, writer, tls, host)
-    try:
-        await stream.handshake()
-    except BaseException:
-        writer.close()
-        raise
-    return Connection(stream, stream, host=parts.netloc, path_prefix=parts.path)
-
-
-def _context(where: dict[str, Any]) -> ssl.SSLContext:
-    """Build an SSL context that matches the SDK's TLSConfig."""
-    config = where.get("tls")
-    is_verified = getattr(config, "verify", True)
-    context = client_context(getattr(config, "ca_cert", None) if is_verified else None)
-    if not is_verified:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    if cert := getattr(config, "cert", None):
-        context.load_cert_chain(*cert)
-    return context
+        return Connection(*await asyncio.open_unix_connection(engine.socket_path))

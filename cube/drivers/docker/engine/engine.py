@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,6 @@ from typing import TypeVar
 
 import docker
 import docker.errors
-import docker.utils
 
 from cube.drivers.docker.engine.emulators import emulated_platforms
 from cube.drivers.docker.engine.failures import (
@@ -31,7 +31,7 @@ from cube.drivers.docker.engine.failures import (
 )
 from cube.drivers.docker.engine.hangs import Hangs
 from cube.drivers.docker.engine.operations import timed
-from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.engine.settings import DEFAULT_SOCKET, DockerSettings
 from cube.drivers.docker.engine.transport import connect
 from cube.model.errors import DriverFailed
 from cube.model.images.platforms import EMULATES
@@ -66,11 +66,9 @@ class Engine:
         """Create the handle. `on_answer` receives each request's duration, on any thread."""
         self._settings = settings
         self.on_answer = on_answer
-        if settings.host is None:
-            self.where = dict(docker.utils.kwargs_from_env())
-        else:
-            self.where = {"base_url": settings.host}
-        self.address = str(self.where.get("base_url") or "the default socket")
+        host = settings.host or os.environ.get("DOCKER_HOST", "")
+        self.address = host or "the default socket"
+        self.socket_path = os.path.join("/", host.removeprefix("unix://") or DEFAULT_SOCKET)
         self._loop = asyncio.get_running_loop()
         self._pool = ThreadPoolExecutor(settings.pool_size, "docker")
         self._prober = ThreadPoolExecutor(1, "docker-ping")
@@ -160,8 +158,7 @@ class Engine:
         """
         if not self._facts or self._loop.time() - self._facts_at >= FACTS_S:
             self._facts_at = self._loop.time()
-            is_local = not self.address.startswith(("tcp:", "http:", "https:", "ssh:"))
-            self._facts = await self.call(partial(_read_facts, is_local=is_local))
+            self._facts = await self.call(_read_facts)
         return self._facts
 
     @contextlib.asynccontextmanager
@@ -206,7 +203,7 @@ class Engine:
         with self._client_lock:
             if self._client is None:
                 ping_s = self._settings.ping_timeout_ms / 1000
-                client = connect(self.where, ping_s)
+                client = connect(self.socket_path, ping_s)
                 client.timeout = math.ceil(self._settings.call_timeout_ms / 1000)
                 client.hooks["response"].append(timed(self.on_answer))
                 client.send = partial(self.hangs.send, client, client.send)  # type: ignore[method-assign]
@@ -340,9 +337,9 @@ def _userns(security: Iterable[str]) -> str:
     return next((name for name in names if name in ("userns", "rootless")), "")
 
 
-def _read_facts(client: Client, *, is_local: bool) -> dict[str, str]:
+def _read_facts(client: Client) -> dict[str, str]:
     info = client.info()
-    emulated = emulated_platforms() if is_local else []
+    emulated = emulated_platforms()
     return {
         **({EMULATES: ",".join(emulated)} if emulated else {}),
         "version": str(info.get("ServerVersion", "")),

@@ -10,6 +10,7 @@ import msgspec
 from cube.drivers.process.host import read_text
 from cube.model.images.repository import PushedImage
 
+DEFAULT_SOCKET = "/var/run/docker.sock"
 CONTAINERS_GROUP = "cube.slice"  # parent cgroup of containers on cgroup v2
 PIDS_DEFAULT = 32_768  # the most that thread-hungry servers such as Cassandra ask for
 
@@ -17,8 +18,7 @@ PIDS_DEFAULT = 32_768  # the most that thread-hungry servers such as Cassandra a
 class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Settings for the Docker driver.
 
-    If `host` is None, the driver uses DOCKER_HOST and the related environment variables, or the
-    default socket if they are unset.
+    `host` has the form unix://PATH. If it is None, the driver uses DOCKER_HOST or DEFAULT_SOCKET.
     """
 
     host: str | None = None

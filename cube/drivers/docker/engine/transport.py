@@ -1,4 +1,4 @@
-"""A Docker SDK client that uses Cube's TLS settings and closes sockets that fail to connect.
+"""A Docker SDK client that reuses its connections and closes sockets that fail to connect.
 
 When connect() fails on a Unix socket, the SDK leaves the socket to the garbage collector. During a
 long engine outage, each ping would leak a file descriptor until the collector runs.
@@ -7,18 +7,12 @@ long engine outage, each ping would leak a file descriptor until the collector r
 from __future__ import annotations
 
 import socket
-import ssl
 from typing import Any
 
 import docker
 import docker.errors
-import requests
-import urllib3
 from docker.transport import UnixHTTPAdapter
 from docker.transport.unixconn import UnixHTTPConnection, UnixHTTPConnectionPool
-from urllib3.connection import HTTPSConnection
-
-from cube.tls import new_context
 
 # enough connections for every thread in the pool, so that no connection is discarded
 CONNECTIONS_KEPT_MAX = 80
@@ -55,32 +49,12 @@ class _Adapter(UnixHTTPAdapter):
         return pool
 
 
-class _TlsConnection(HTTPSConnection):
-    """An HTTPS connection that detects truncated responses even if they declare no length."""
-
-    def connect(self) -> None:
-        # Use a new context each time, because urllib3 modifies it while other threads connect.
-        self.ssl_context = new_context(ssl.PROTOCOL_TLS_CLIENT)
-        self.ssl_context.check_hostname = self.cert_reqs not in (ssl.CERT_NONE, "CERT_NONE")
-        super().connect()
-
-
-class _TlsPool(urllib3.HTTPSConnectionPool):
-    ConnectionCls = _TlsConnection
-
-
-class _TlsAdapter(requests.adapters.HTTPAdapter):
-    def init_poolmanager(self, *args: Any, **kwargs: Any) -> None:
-        super().init_poolmanager(*args, **kwargs)
-        self.poolmanager.pool_classes_by_scheme = {"https": _TlsPool}
-
-
-def connect(where: dict[str, Any], timeout_s: float) -> docker.APIClient:
+def connect(socket_path: str, timeout_s: float) -> docker.APIClient:
     """Return a client that uses the engine's API version.
 
     This function blocks, and raises an exception if it cannot connect.
     """
-    probe_client = _client(where, ANY_VERSION, timeout_s)
+    probe_client = _client(socket_path, ANY_VERSION, timeout_s)
     try:
         # Avoid /version, which makes the engine run other programs to get their versions.
         response = probe_client.get(f"{probe_client.base_url}/_ping", timeout=timeout_s)
@@ -90,20 +64,14 @@ def connect(where: dict[str, Any], timeout_s: float) -> docker.APIClient:
         probe_client.close()
     if not version:
         raise docker.errors.DockerException("the server at this address is not a Docker Engine")
-    return _client(where, version, timeout_s)
+    return _client(socket_path, version, timeout_s)
 
 
-def _client(where: dict[str, Any], version: str, timeout_s: float) -> docker.APIClient:
-    client = docker.APIClient(**where, version=version, timeout=timeout_s)  # type: ignore[arg-type]
+def _client(socket_path: str, version: str, timeout_s: float) -> docker.APIClient:
+    url = f"http+unix://{socket_path}"
+    client = docker.APIClient(url, version=version, timeout=timeout_s)  # type: ignore[arg-type]
     client.trust_env = False  # skip the needless proxy and netrc lookups on every request
-    adapter = client.get_adapter(client.base_url)
-    if isinstance(adapter, UnixHTTPAdapter):
-        path = f"http+unix://{adapter.socket_path}"
-        client.mount(
-            "http+docker://",
-            _Adapter(path, timeout_s, max_pool_size=CONNECTIONS_KEPT_MAX),  # type: ignore[arg-type]
-        )
-        adapter.close()
-    else:
-        client.mount("https://", _TlsAdapter(pool_maxsize=CONNECTIONS_KEPT_MAX))
+    client.get_adapter(client.base_url).close()
+    adapter = _Adapter(url, timeout_s, max_pool_size=CONNECTIONS_KEPT_MAX)  # type: ignore[arg-type]
+    client.mount("http+docker://", adapter)
     return client

@@ -85,7 +85,7 @@ class Guard:
     def _on_sigterm(self, *_: object) -> None:
         """Ignore the signal, unless the host would otherwise wait 90 s before it turns off."""
         is_last_step = read_text("/proc/1/comm").startswith("systemd-shutdow")
-        if is_last_step and not first(self._order, "engine_port"):  # the container ends too
+        if is_last_step:  # the container ends too
             os._exit(EXIT_REPLACED)
 
     def _is_replaced(self) -> bool:

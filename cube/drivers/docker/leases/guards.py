@@ -6,15 +6,12 @@ import asyncio
 import contextlib
 import logging
 import os
-import urllib.parse
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from cube.drivers.docker.engine.connection import engine_url
 from cube.drivers.docker.leases import guard
 from cube.drivers.process import lease
 from cube.drivers.process.host import boot_id, read_text
@@ -62,14 +59,15 @@ class Guards:
         self._from_ms: int | None = None
         # A second lease file, in memory, for when the one on disk cannot be written.
         self._renewals = -1
-        self._where: Mapping[str, Any] = {}
+        self._engine_path = ""
         self._spawning = asyncio.Lock()
         self._has_work = asyncio.Event()
         self._keeper: asyncio.Task[None] | None = None
 
-    def open(self, where: Mapping[str, Any]) -> None:
+    def open(self, engine_path: str) -> None:
         """Take over the previous agent's guards. This needs neither the engine nor a leader."""
-        self._where, self._loop = where, asyncio.get_running_loop()
+        self._engine_path = engine_path
+        self._loop = asyncio.get_running_loop()
         if self._data_dir is None:
             return
         self._renewals = os.memfd_create("cube-lease")
@@ -240,21 +238,6 @@ class Guards:
             ("stop_signal", signal_number(attempt.stop_signal) or 0),
             ("stop_timeout_ms", attempt.stop_timeout_ms),
             ("hooks_ms", attempt.stop_timeout_ms // 2 if attempt.has_hooks else 0),
-            *_engine_fields(self._where),
+            ("engine_path", self._engine_path),
         ]
         return pack([(key, os.fsencode(str(value))) for key, value in fields])
-
-
-def _engine_fields(where: Mapping[str, Any]) -> list[tuple[str, object]]:
-    """Return the fields of an order that reach.EngineClient needs to connect."""
-    url = urllib.parse.urlsplit(engine_url(where))
-    fields: list[tuple[str, object]] = [("engine_path", url.path)]
-    if url.scheme:
-        fields += [("engine_host", url.hostname or "localhost"), ("engine_port", url.port)]
-    if url.scheme == "https":
-        config = where.get("tls")
-        fields.append(("tls_verify", "1" if getattr(config, "verify", True) else ""))
-        paths = (getattr(config, "ca_cert", None), *(getattr(config, "cert", None) or ()))
-        named = zip(("tls_ca", "tls_cert", "tls_key"), paths, strict=False)
-        fields += [(key, Path(path).absolute()) for key, path in named if path]
-    return fields

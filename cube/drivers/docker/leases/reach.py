@@ -1,6 +1,6 @@
 """The two ways in which a guard reaches its container: through the kernel, and through the engine.
 
-The kernel needs no working engine, but only a privileged process on the engine's host may use it.
+The kernel needs no working engine, but only a privileged process may use it.
 Guards import this module, so it uses only the standard library (see guard.py).
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from collections.abc import Callable
 
 from cube.drivers.process.host import is_dead, read_text, stat_of
 from cube.drivers.process.wire import READ_BYTES, Order, first, ignoring
@@ -76,27 +75,13 @@ def _value_of(key: str, json: bytes) -> str:
     return json.partition(f'"{key}":"'.encode())[2].partition(b'"')[0].decode(errors="replace")
 
 
-def _tls_wrapper(order: Order) -> Callable[[socket.socket], socket.socket]:
-    from cube import tls  # imported lazily, because few engines need it
-
-    if first(order, "tls_verify"):
-        context = tls.client_context(first(order, "tls_ca") or None)
-    else:
-        context = tls.unauthenticated_context()
-    if "tls_cert" in order:
-        context.load_cert_chain(first(order, "tls_cert"), first(order, "tls_key"))
-    return lambda connection: tls.tls_handshake(context, connection, first(order, "engine_host"))
-
-
 class EngineClient:
     """A minimal, blocking client for one container. The Docker SDK needs too much memory."""
 
     def __init__(self, order: Order) -> None:
-        self._host, self._port = first(order, "engine_host"), first(order, "engine_port")
-        self._socket = first(order, "engine_path")  # for a remote engine, the prefix of its URLs
-        self._path = f"{self._socket if self._port else ''}/containers/{first(order, 'container')}"
+        self._socket = first(order, "engine_path")
+        self._path = f"/containers/{first(order, 'container')}"
         self.stop_signal = "SIGTERM"  # the container's own, once status() has succeeded
-        self._secure = _tls_wrapper(order) if "tls_verify" in order else None
 
     def status(self) -> str:
         """Return the container's status, one of those above, or "" if the engine does not tell."""
@@ -121,23 +106,12 @@ class EngineClient:
             self._request(method, action)
 
     def _request(self, method: str, action: str) -> bytes:
-        with self._connect() as connection:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(REQUEST_TIMEOUT_S)
+            connection.connect(self._socket)
             head = f"{method} {self._path}{action} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0"
             connection.sendall(f"{head}\r\n\r\n".encode())
             response = b""
             while len(response) < RESPONSE_BYTES_MAX and (part := connection.recv(READ_BYTES)):
                 response += part
             return response
-
-    def _connect(self) -> socket.socket:
-        if self._port:
-            connection = socket.create_connection((self._host, int(self._port)), REQUEST_TIMEOUT_S)
-            return connection if self._secure is None else self._secure(connection)
-        connection = socket.socket(socket.AF_UNIX)
-        try:
-            connection.settimeout(REQUEST_TIMEOUT_S)
-            connection.connect(self._socket)
-        except OSError:
-            connection.close()
-            raise
-        return connection

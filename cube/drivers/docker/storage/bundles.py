@@ -353,7 +353,7 @@ def _is_host_file(path: str) -> bool:
 def _check_room(engine_root: str, listing: Listing) -> None:
     """Raise DriverFailed if the files would fill the engine's disk."""
     needed = listing.size_bytes + ENTRY_BYTES * len(listing.entries)
-    with contextlib.suppress(OSError):  # the engine is on another host
+    with contextlib.suppress(OSError):  # the agent cannot see the engine's disk
         if (free := shutil.disk_usage(engine_root).free) < needed + FREE_BYTES_MIN:
             message = (
                 f"the project's files need {format_size(needed)}, and Docker's disk has only "

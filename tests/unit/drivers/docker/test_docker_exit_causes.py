@@ -141,7 +141,7 @@ def test_cause_of_missed_exit_is_inferred_from_engine_event_history(
 class Engine:
     """A fake `Engine` that can be made unreachable."""
 
-    where = {"base_url": "unix:///no/such/engine"}
+    socket_path = "/no/such/engine"
 
     def __init__(self, *events: dict[str, Any]) -> None:
         self.client = Client(*events)

@@ -133,7 +133,7 @@ def test_task_that_outlives_its_engine_moves_only_once_it_has_died(group: dict[s
 
 
 @pytest.mark.parametrize(("group", "where"), [({}, {0: "b"}), (SINGLETON, {})])
-def test_failing_task_on_a_remote_engine_moves_only_if_it_may_run_twice(
+def test_failing_task_with_invisible_processes_moves_only_if_it_may_run_twice(
     group: dict[str, Any], where: dict[int, str]
 ) -> None:
     async def scenario(world: World) -> None:
