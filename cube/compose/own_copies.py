@@ -2,7 +2,7 @@
 
 A shared volume would put the members on one node. Sharing is kept wherever one service may write
 for another: an empty path, a service that prepares it, or the web and the worker of an application.
-The scheduler recognises peers in a similar way (cube.scheduler.peers), but only in a finished job.
+cube.model.peers says who the peers are. This module decides only whether a path is safe to split.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from cube.compose.mounts import listed_mounts
 from cube.compose.notes import NAMES_MAX
 from cube.compose.section import Reading
 from cube.compose.service import group_name
-from cube.model.images.references import canonical, repository
-from cube.model.numbering import QUORUM_MIN, unnumbered
 from cube.model.parsing.tree_reader import shown
+from cube.model.peers import QUORUM_MIN, Candidate, Family, families, numbered_alike, unnumbered
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.volumes import plain_path
 from cube.model.units import listed
@@ -71,19 +70,32 @@ def _peers_writing(reading: Reading, services: Services, path: str, *, is_file: 
     readers = {name for name, _, is_writable in uses if not is_writable}
     if len(writers) < 2 or len(set(targets.values())) > 1 or readers & writers.keys():
         return []
-    if len(set(map(_image, writers.values()))) > 1 or _is_passed_on(reading, writers, path):
+    if _is_passed_on(reading, writers, path):
         return []
-    stems = Counter(map(unnumbered, writers))
-    numbered = {
-        name for name in writers if unnumbered(name) != name and stems[unnumbered(name)] > 1
-    }
-    keeping = _with_own_data(writers)
+    for family in families({name: _candidate(tree) for name, tree in writers.items()}):
+        if family.keys() == writers.keys() and _is_safe_to_split(family, writers, is_file=is_file):
+            return list(writers)
+    return []
+
+
+def _candidate(service: dict[str, object]) -> Candidate:
+    # Under Docker Compose, services that name the same source always share it.
+    sources = frozenset(source for source, _ in _writable_mounts(service))
+    if isinstance(image := service.get("image"), str):
+        return Candidate(image=image, written=sources, shared=sources)
+    return Candidate(image="", build=str(service.get("build")), written=sources, shared=sources)
+
+
+def _is_safe_to_split(family: Family, writers: Services, *, is_file: bool) -> bool:
+    """Return True if the writers evidently have the same role, so that none writes for another."""
+    alike = (series for series in numbered_alike(family) if len(series) > 1)
+    numbered = {name for series in alike for name in series if unnumbered(name) != name}
+    matching = _with_matching_data(family, writers)
     if is_file:
-        are_peers = numbered | keeping == writers.keys()
-    else:  # web1 and web2 may keep their uploads in the directory
-        is_alike = numbered == keeping or len(set(map(_program, writers.values()))) == 1
-        are_peers = is_alike and keeping == writers.keys() and len(writers) >= QUORUM_MIN
-    return list(writers) if are_peers else []
+        return numbered | matching == family.keys()
+    # A directory needs more evidence, because web1 and web2 may keep their uploads in it.
+    is_alike = numbered == matching or len(set(map(_program, writers.values()))) == 1
+    return is_alike and matching == family.keys() and len(family) >= QUORUM_MIN
 
 
 def _normal(source: str) -> str:
@@ -99,11 +111,6 @@ def _is_passed_on(reading: Reading, writers: Services, path: str) -> bool:
     return any(_normal(str(one.get("source"))) == path for one in reading.driver_mounts.values())
 
 
-def _image(service: dict[str, object]) -> str:
-    image = service.get("image")
-    return repository(canonical(image)) if isinstance(image, str) else str(service.get("build"))
-
-
 def _program(service: dict[str, object]) -> str:
     """Return the entrypoint and the first word of the command, unless that is an option."""
     command = service.get("command") or ""
@@ -113,15 +120,22 @@ def _program(service: dict[str, object]) -> str:
     return str([service.get("entrypoint"), *(one for one in first if not one.startswith("-"))])
 
 
-def _with_own_data(services: Services) -> set[str]:
-    """Return the services that have storage of their own at a target at which another has too."""
-    mounts = [
-        (name, _normal(source), plain_path(target))
-        for name, tree in services.items()
-        for source, target, is_writable in listed_mounts(tree)
+def _writable_mounts(service: dict[str, object]) -> list[tuple[str, str]]:
+    """Return the source and target of each mount without `:ro`."""
+    return [
+        (_normal(source), plain_path(target))
+        for source, target, is_writable in listed_mounts(service)
         if is_writable and target
     ]
-    users = Counter(source for _, source, _ in mounts)
-    own = {(name, target) for name, source, target in mounts if users[source] == 1}
+
+
+def _with_matching_data(family: Family, services: Services) -> set[str]:
+    """Return the peers that mount their own data at the same target as another peer."""
+    own = {
+        (name, target)
+        for name, tree in services.items()
+        for source, target in _writable_mounts(tree)
+        if source in family[name]
+    }
     owners = Counter(target for _, target in own)
     return {name for name, target in own if owners[target] > 1}

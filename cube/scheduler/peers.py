@@ -1,10 +1,8 @@
-"""Recognise the members of a quorum, keep them on different nodes, and replace them in turn.
+"""Keep peers (see cube.model.peers) on different nodes, and replace them in turn.
 
-No key marks a quorum, so it is inferred. A service's groups are *peers* if they run the same image,
-in any version, and each keeps data of its own. So are the replicas of one such group. One image may
-serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums` tells them
-apart by their names. Unrelated services may also share an image, so only `evident_quorums` are said
-to have a majority.
+One image may serve several quorums, as with Redis and Sentinel or the shards of MongoDB; `quorums`
+tells them apart by their names. Unrelated services may also share an image, so only
+`evident_quorums` are said to have a majority.
 
 An image's VOLUME is known only once a task has written to it, and it then ties the task to its
 node. Groups with the same image are therefore spread even without data, but only where no affinity
@@ -22,10 +20,9 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.derived import once_per_change, once_per_object
 from cube.model.ids import NodeId
-from cube.model.images.references import canonical, repository
 from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy
 from cube.model.lifecycle import TaskState
-from cube.model.numbering import QUORUM_MIN, unnumbered
+from cube.model.peers import QUORUM_MIN, Candidate, families, numbered_alike, unnumbered
 from cube.model.reasons import StopReason
 from cube.model.storage.copies import copied_volumes
 from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
@@ -59,28 +56,24 @@ class _Family(msgspec.Struct, frozen=True):
 @once_per_object
 def _families(spec: JobSpec) -> dict[str, _Family]:
     """Return the family of each group, unless its image runs in only one task."""
-    by_image: dict[str, list[str]] = {}
+    candidates: dict[str, Candidate] = {}
     for name, group in sorted(spec.groups.items()) if spec.type is JobType.SERVICE else ():
         is_lasting = not (group.one_shot or group.everywhere or group.disposable)
         if group.image and is_lasting and 0 < group.count <= REPLICAS_MAX:
-            by_image.setdefault(repository(canonical(group.image)), []).append(name)
-    found: dict[str, _Family] = {}
-    for names in by_image.values():
-        if len(members_of(spec, names)) > 1:
-            sharers = Counter(one for name in names for one in shared_by(spec.groups[name]))
-            own = {name: _own_storage(spec.groups[name], sharers) for name in names}
-            declared = frozenset(n for n in names if own[n] - copied_volumes(spec.groups[n]))
-            seeded = frozenset((n, volume) for n in names if n not in declared for volume in own[n])
-            found |= dict.fromkeys(names, _Family(tuple(names), declared, seeded))
-    return found
+            candidates[name] = _candidate(group)
+    by_group: dict[str, _Family] = {}
+    for own in families(candidates):
+        declared = frozenset(name for name in own if own[name] - copied_volumes(spec.groups[name]))
+        seeded = frozenset((name, volume) for name in own.keys() - declared for volume in own[name])
+        by_group |= dict.fromkeys(own, _Family(tuple(own), declared, seeded))
+    return by_group
 
 
-def _own_storage(group: GroupSpec, sharers: Counter[str]) -> set[str]:
-    """Return the storage that each task has to itself. `sharers` counts a shared volume's groups."""
-    own = set(written_by(group))
-    own -= {plain_path(mount.source) for mount in group.mounts if mount.is_network}
-    exclusive = shared_by(group) if group.count == 1 else ()
-    return {one for one in own if sharers[one] == (one in exclusive)}
+def _candidate(group: GroupSpec) -> Candidate:
+    on_network = {plain_path(mount.source) for mount in group.mounts if mount.is_network}
+    written = frozenset(written_by(group)) - on_network
+    shared = frozenset(shared_by(group))
+    return Candidate(image=group.image, count=group.count, written=written, shared=shared)
 
 
 def members_of(spec: JobSpec, names: Iterable[str]) -> list[Member]:
@@ -118,19 +111,17 @@ def peer_sets(state: ClusterState, job: Job) -> list[list[str]]:
 
 def quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
     """Split peers into quorums: those that are numbered alike, if they are enough, and the rest."""
-    by_stem: dict[str, list[str]] = {}
-    for name in names:
-        by_stem.setdefault(unnumbered(name), []).append(name)
-    found = [one for one in by_stem.values() if len(members_of(spec, one)) >= QUORUM_MIN]
-    rest = [name for one in by_stem.values() if one not in found for name in one]
-    return [*found, rest] if rest else found
+    alike = numbered_alike(names)
+    large = [series for series in alike if len(members_of(spec, series)) >= QUORUM_MIN]
+    rest = [name for series in alike if series not in large for name in series]
+    return [*large, rest] if rest else large
 
 
 def evident_quorums(spec: JobSpec, names: Iterable[str]) -> list[list[str]]:
     """Return the sets of peers that are numbered alike, are replicas, or name each other."""
     found: list[list[str]] = []
     for quorum in quorums(spec, names):
-        is_alike = len(set(map(unnumbered, quorum))) == 1
+        is_alike = len(numbered_alike(quorum)) == 1
         found += [quorum] if is_alike else _acquainted(spec, quorum)
     return [one for one in found if len(members_of(spec, one)) >= QUORUM_MIN]
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import NodeId
-from cube.model.numbering import QUORUM_MIN
+from cube.model.peers import QUORUM_MIN
 from cube.model.storage.volumes import shared_with
 from cube.model.units import listed
 from cube.model.views.forecast import SharedHostView

@@ -59,6 +59,7 @@ def test_peers_get_a_copy_each_and_one_warning(found: Services, there: LocalFile
         (services("db1 db2") | services("db3", image="other"), FILE),
         (services("db1 db2") | services("db3", "./x:/y"), FILE),
         (services("web worker"), FILE),
+        (services("web", data=True) | services("worker", volumes=["./x:/x", "./log:/log"]), FILE),
         (services("web1 web2 web3"), DIRECTORY),
         (services("web1 web2", data=True), DIRECTORY),
         (services("web1 web2 worker1 worker2"), DIRECTORY),
