@@ -24,6 +24,7 @@ from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
     SetAsideCopy,
+    SetAsideReason,
     VolumeData,
     VolumeOperation,
 )
@@ -111,12 +112,13 @@ def snapshot_view(state: ClusterState, snapshot: VolumeSnapshot, data: VolumeDat
 
 def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
     expires = copy.expires
+    is_stray = copy.reason is SetAsideReason.STRAY
     return SetAsideView(
         name=copy.engine_name,
         reference=copy.reference,
         volume=copy.name,
         node_name=state.name_of_node(copy.node_id),
-        replaced_by="replacement" if copy.is_stray else copy.replaced_by.value,
+        replaced_by="replacement" if is_stray else copy.replaced_by.value,
         at=rfc3339(copy.at_ms),
         expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
         lossless=was_lossless(state, copy),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cube.model.cluster import ClusterState
 from cube.model.failovers import usable_copy
-from cube.model.storage.operations import SetAsideCopy, VolumeData
+from cube.model.storage.operations import SetAsideCopy, SetAsideReason, VolumeData
 from cube.model.storage.volumes import Volume
 from cube.model.units import format_time
 from cube.model.volume_claims import WARNINGS_MAX, records_named, volume_reference
@@ -79,8 +79,12 @@ def missing_data_warnings(state: ClusterState) -> list[str]:
         for record in (*records_named(state, data.name), *everywhere)
         if (record.node_id, record.name) == (data.node_id, data.name) and not record.is_retired
     }
-    strays = (one for one in state.storage.set_aside if one.is_stray and one.node_id in state.nodes)
-    return [*sorted(warnings), *(_describe_stray(state, one) for one in strays)][:WARNINGS_MAX]
+    strays = (
+        copy
+        for copy in state.storage.set_aside
+        if copy.reason is SetAsideReason.STRAY and copy.node_id in state.nodes
+    )
+    return [*sorted(warnings), *(_describe_stray(state, copy) for copy in strays)][:WARNINGS_MAX]
 
 
 def emptied_warnings(state: ClusterState, now_ms: int, *, is_suspicious: bool) -> list[str]:

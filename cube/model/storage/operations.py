@@ -223,6 +223,15 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.contents, Contents.EMPTY) if self.missing_since_ms else Contents.ABSENT
 
 
+class SetAsideReason(enum.Enum):
+    """Why a copy was set aside."""
+
+    REPLACED = enum.auto()  # the operation in `replaced_by` made another copy current
+    MISSING = enum.auto()  # it had lost its data, and the volume went on without it
+    STRAY = enum.auto()  # a task wrote to it, while its slot went on without it
+    STANDBY = enum.auto()  # it was a standby's copy, which no task has ever had
+
+
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A Docker volume that holds old data left over from a move or restore (`replaced_by`).
 
@@ -254,11 +263,21 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
         return engine_name(self.name, self.copy_id)
 
     @property
-    def is_stray(self) -> bool:
-        """Return True for a volume that a task wrote to, while its slot went on without it."""
+    def reason(self) -> SetAsideReason:
+        """Return why the copy was set aside.
+
+        The reason is not stored, because the records of 0.4.0 lack it and may be kept forever.
+        """
+        if self.lost:
+            return SetAsideReason.MISSING
         if self.is_kept and self.replaced_by is OperationKind.RESTORE:
-            return True  # a project's files that turned out to have been changed
-        return self.copy_id.startswith(ADOPTED) and not (self.series or self.lost)
+            return SetAsideReason.STRAY  # a project's files that turned out to have been changed
+        if self.series:  # only operations record it
+            return SetAsideReason.REPLACED
+        if self.copy_id.startswith(ADOPTED):
+            return SetAsideReason.STRAY
+        is_standby = self.copy_id.endswith(("-a", "-b"))  # see Standby.copy_ids
+        return SetAsideReason.STANDBY if is_standby else SetAsideReason.REPLACED
 
     @property
     def reference(self) -> str:

@@ -10,7 +10,12 @@ from cube.api.handlers.storage.operations import new_operation_id, start_operati
 from cube.api.handlers.storage.plans import replace_plan, status_of
 from cube.model.cluster import ClusterState
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import ADOPTED, OperationKind, SetAsideCopy, StartVolumeOperation
+from cube.model.storage.operations import (
+    OperationKind,
+    SetAsideCopy,
+    SetAsideReason,
+    StartVolumeOperation,
+)
 from cube.model.units import format_time
 from cube.model.views.volumes import OperationView, ReplacePlan
 from cube.model.volume_claims import records_named
@@ -62,15 +67,9 @@ def _plan(
         )
         raise Problem("refused", detail, hint=f"bring {node} back, and then try again")
     lines = [f"the tasks will use the data set aside on {node} at {since}, without later writes"]
-    if _is_from_standby(copy):
+    if copy.reason is SetAsideReason.STANDBY:
         lines.append("warning: this was a standby's copy, which may be old or half-written")
     return request, replace_plan(state, request, f"{copy.reference}@{copy.node_id}", lines)
-
-
-def _is_from_standby(copy: SetAsideCopy) -> bool:
-    """Return True for a standby's copy that no task has ever had (see Standby.copy_ids)."""
-    is_adopted = copy.copy_id.startswith(ADOPTED)
-    return not (copy.series or is_adopted) and copy.copy_id.endswith(("-a", "-b"))
 
 
 def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
@@ -82,7 +81,7 @@ def _last_replaced(state: ClusterState, reference: str) -> SetAsideCopy:
         for copy in state.storage.set_aside
         if copy.name == data.name
         and copy.replaced_by is not OperationKind.MOVE
-        and not (copy.lost or _is_from_standby(copy))
+        and copy.reason in (SetAsideReason.REPLACED, SetAsideReason.STRAY)
         and (is_only or copy.series == data.series)
     ]
     if not copies:
