@@ -9,22 +9,23 @@ import ipaddress
 import os
 import socket
 import struct
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from cube.drivers.listeners import descriptors
+from cube.host import netlink
 from cube.ports.traffic import Connection, Listener, Traffic
 
 SOCKETS_MAX = 20_000  # reading more would keep the agent busy
 _CLONE_NEWNET = 0x40000000
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP, _ERROR, _DONE, _INFO = 4, 20, 0x301, 2, 3, 2
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_INFO = 2  # INET_DIAG_INFO
 _V6ONLY = 11  # INET_DIAG_SKV6ONLY
 _LISTEN = 10
 _ENGINE_RESOLVER = "127.0.0.11"  # Docker listens there in every container
 # ESTABLISHED, FIN_WAIT1, CLOSE_WAIT and LAST_ACK: the states in which a reply may be unfinished
 _STATES = sum(1 << state for state in (1, 4, 8, 9, _LISTEN))
-_HEADER = struct.Struct("=IHH8x")  # nlmsghdr
 _MESSAGE = struct.Struct("=BB2x2s2x16s16s16xI8xI")  # inet_diag_msg
 _TCP_INFO = struct.Struct("=44xI4xI88xI4xII")
 
@@ -149,32 +150,14 @@ def enter_network(namespace: int) -> None:
 def _sockets(namespace: int | None, states: int) -> list[_Socket]:
     if namespace is not None:
         enter_network(namespace)
-    found: list[_Socket] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
-        for family in (socket.AF_INET, socket.AF_INET6):
-            request = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, _INFO, states)
-            kernel.send(
-                _HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP) + request
-            )
-            for message in _replies(kernel):
-                found.append(_parse(message))
-                if len(found) > SOCKETS_MAX:
-                    raise OSError("too many sockets")
-    return found
-
-
-def _replies(kernel: socket.socket) -> Iterator[bytes]:
-    while True:
-        data, at = kernel.recv(1 << 16), 0
-        while at < len(data):
-            length, kind, _ = _HEADER.unpack_from(data, at)
-            body = data[at + _HEADER.size : at + length]
-            if kind in (_ERROR, _DONE):
-                if any(body[:4]):
-                    raise OSError("the kernel cannot list TCP sockets")
-                return
-            yield body
-            at += _aligned(length)
+    sockets: list[_Socket] = []
+    for family in (socket.AF_INET, socket.AF_INET6):
+        request = struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, _INFO, states)
+        for message in netlink.ask(_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, netlink.DUMP, request):
+            sockets.append(_parse(message))
+            if len(sockets) > SOCKETS_MAX:
+                raise OSError("too many sockets")
+    return sockets
 
 
 def _parse(message: bytes) -> _Socket:
@@ -182,14 +165,7 @@ def _parse(message: bytes) -> _Socket:
     packed = own if state == _LISTEN else peer
     address = ipaddress.ip_address(packed[:4] if family == socket.AF_INET else packed)
     address = getattr(address, "ipv4_mapped", None) or address
-    at = _MESSAGE.size
-    is_ipv6_only = False
-    while (attribute := struct.unpack_from("=HH", message, at))[1] != _INFO:
-        is_ipv6_only |= attribute[1] == _V6ONLY and message[at + 4] == 1
-        at += _aligned(attribute[0])
-    info = _TCP_INFO.unpack_from(message, at + 4)
+    attributes = netlink.attributes(message[_MESSAGE.size :])
+    is_ipv6_only = attributes.get(_V6ONLY) == b"\x01"
+    info = _TCP_INFO.unpack_from(attributes.get(_INFO, b""))
     return _Socket(state == _LISTEN, port, address, inode, is_ipv6_only, unread_bytes, *info)
-
-
-def _aligned(length: int) -> int:
-    return (length + 3) & ~3

@@ -2,7 +2,7 @@
 
 The kernel takes only relative lifetimes. A process that was frozen between reading the clock and
 calling the kernel would therefore add an address long after its lease had ended. A separate process
-runs `serve`, which lets the kernel kill it in that case. It imports only the standard library, to
+runs `serve`, which lets the kernel kill it in that case. It imports no third-party packages, to
 stay small.
 """
 
@@ -17,18 +17,17 @@ import sys
 import time
 from collections import namedtuple
 
+from cube.host import netlink
+
 SERVER_CODE = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from cube.host.interfaces import serve; serve(int(sys.argv[2]))"
 )
 STALL_S = 0.25  # the longest time from reading the clock to calling the kernel
-READ_BYTES = 1 << 16
 
-_HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender
 _ADDRESS = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, interface
-_ATTRIBUTE = struct.Struct("=HH")  # length, type
-_ERROR, _DONE, _NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 2, 3, 20, 21, 22
-_REQUEST, _ACK, _REPLACE, _DUMP, _CREATE = 0x1, 0x4, 0x100, 0x300, 0x400
+_NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 20, 21, 22
+_ACK, _REPLACE, _CREATE = 0x4, 0x100, 0x400
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO = 1, 2, 6
 _DEPRECATED, _PERMANENT = 0x20, 0x80
 _ETH_P_ARP = 0x0806
@@ -44,18 +43,13 @@ def host_addresses() -> list[HostAddress]:
     The floating address is alone in its network, expires, and is deprecated from the start. That
     tells it from the host's own addresses, and keeps programs from choosing it as their source.
     """
-    found = []
-    for body in _ask(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
+    addresses = []
+    for body in _ask(_GET_ADDRESS, netlink.DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
         _, prefix, flags, _, interface = _ADDRESS.unpack_from(body)
         is_floating = prefix == 32 and flags & (_DEPRECATED | _PERMANENT) == _DEPRECATED
-        offset = _ADDRESS.size
-        while offset < len(body):
-            length, kind = _ATTRIBUTE.unpack_from(body, offset)
-            if kind == _IFA_LOCAL:
-                address = socket.inet_ntoa(body[offset + _ATTRIBUTE.size : offset + length])
-                found.append(HostAddress(address, prefix, interface, is_floating))
-            offset += (length + 3) & ~3
-    return found
+        if local := netlink.attributes(body[_ADDRESS.size :]).get(_IFA_LOCAL):
+            addresses.append(HostAddress(socket.inet_ntoa(local), prefix, interface, is_floating))
+    return addresses
 
 
 def floating_addresses() -> set[str]:
@@ -123,7 +117,7 @@ def _add(
         lifetime_s = int(until_ms / 1000 - time.monotonic() - STALL_S)
         if lifetime_s < 1 or os.getppid() != agent_pid:  # the next agent may have released it
             raise OSError(errno.ETIMEDOUT, "the lease has expired")
-        lifetimes = _attribute(_IFA_CACHEINFO, struct.pack("=4I", 0, lifetime_s, 0, 0))
+        lifetimes = netlink.attribute(_IFA_CACHEINFO, struct.pack("=4I", 0, lifetime_s, 0, 0))
         _ask(_NEW_ADDRESS, _ACK | _CREATE | _REPLACE, _describe(address, interface) + lifetimes)
         if link is not None:
             broadcast_arp(link, address, address)
@@ -134,26 +128,9 @@ def _add(
 def _describe(address: str, interface: int) -> bytes:
     packed = socket.inet_aton(address)
     head = _ADDRESS.pack(socket.AF_INET, 32, 0, 0, interface)
-    return head + _attribute(_IFA_LOCAL, packed) + _attribute(_IFA_ADDRESS, packed)
-
-
-def _attribute(kind: int, value: bytes) -> bytes:
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value
+    return head + netlink.attribute(_IFA_LOCAL, packed) + netlink.attribute(_IFA_ADDRESS, packed)
 
 
 def _ask(kind: int, flags: int, body: bytes) -> list[bytes]:
     """Send a request to the kernel, and return the bodies of its answers. May raise OSError."""
-    answers: list[bytes] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as link:
-        link.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 0, 0) + body)
-        while True:
-            data, offset = link.recv(READ_BYTES), 0
-            while offset < len(data):
-                length, answer_kind, *_ = _HEADER.unpack_from(data, offset)
-                answer = data[offset + _HEADER.size : offset + length]
-                if answer_kind in (_ERROR, _DONE):
-                    if code := -struct.unpack_from("=i", answer)[0]:
-                        raise OSError(code, os.strerror(code))
-                    return answers
-                answers.append(answer)
-                offset += (length + 3) & ~3
+    return list(netlink.ask(socket.NETLINK_ROUTE, kind, flags, body))

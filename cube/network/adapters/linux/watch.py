@@ -1,7 +1,6 @@
 """Detect when another program removes Cube's interfaces, routes or rules.
 
-Typical causes are a firewall reload or a network service's cleanup. This module listens to netlink
-using only the standard library.
+Typical causes are a firewall reload or a network service's cleanup.
 """
 
 from __future__ import annotations
@@ -10,14 +9,14 @@ import asyncio
 import contextlib
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 
+from cube.host import netlink
 from cube.network.adapters.linux.links import ROUTE_PROTOCOL
 from cube.network.adapters.linux.names import Names
 
 # Minimum time between callbacks. It prevents a tight loop if another program undoes every repair.
 CALLBACK_INTERVAL_S = 1.0
-READ_BYTES = 1 << 16
 # The buffer is large because other programs' nftables tables can be large. Lost messages are
 # treated as an external change.
 BUFFER_BYTES = 1 << 20
@@ -26,8 +25,6 @@ MESSAGES_MAX = 10_000
 
 NFTABLES = 12  # netlink family, missing from the socket module
 NFTABLES_GROUP, LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP = 7, 1, 5, 7, 8
-HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender's pid
-ATTRIBUTE = struct.Struct("=HH")
 TABLES = 10 << 8  # base of the nftables message types
 # message types for deleting a table, chain, rule, set or element
 NFT_DELETE_TYPES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}
@@ -75,7 +72,7 @@ class Watch:
         with contextlib.suppress(BlockingIOError):
             for _ in range(MESSAGES_MAX):
                 try:
-                    data = sock.recv(READ_BYTES)
+                    data = sock.recv(netlink.READ_BYTES)
                 except OSError as error:
                     if isinstance(error, BlockingIOError):
                         raise
@@ -104,7 +101,7 @@ def _listen(family: int, groups: int) -> socket.socket:
 
 def removes(data: bytes, names: Names, is_nftables: bool, own: Collection[int]) -> bool:
     """Return True if the netlink messages report the removal of anything belonging to `names`."""
-    for kind, sender_pid, body in _messages(data):
+    for kind, sender_pid, body in netlink.messages(data):
         if is_nftables:
             if (
                 kind in NFT_DELETE_TYPES
@@ -118,7 +115,7 @@ def removes(data: bytes, names: Names, is_nftables: bool, own: Collection[int]) 
 
 
 def _affects_tables(kind: int, body: bytes, names: Names) -> bool:
-    attributes = _attributes(body[4:])
+    attributes = netlink.attributes(body[4:])
     table, chain = _text(attributes, 1), _text(attributes, 2)
     # Cube's two accept rules may be among those deleted from the host's firewall.
     is_host_firewall = (
@@ -131,36 +128,20 @@ def _affects_links_or_routes(kind: int, body: bytes, names: Names) -> bool:
     if kind in (NEW_LINK, DEL_LINK):
         is_up = bool(struct.unpack_from("=I", body, 8)[0] & IFF_UP)
         own_links = (names.gateway, names.parent, names.tunnel, names.inbound)
-        return _text(_attributes(body[16:]), 3) in own_links and (kind == DEL_LINK or not is_up)
+        return _text(netlink.attributes(body[16:]), 3) in own_links and (
+            kind == DEL_LINK or not is_up
+        )
     if kind == DEL_ADDRESS:
-        return _text(_attributes(body[8:]), 3) in (names.gateway, names.tunnel, names.inbound)
+        return _text(netlink.attributes(body[8:]), 3) in (
+            names.gateway,
+            names.tunnel,
+            names.inbound,
+        )
     if kind == DEL_ROUTE:
         return body[5] == ROUTE_PROTOCOL
     if kind == DEL_RULE:
-        return _attributes(body[12:]).get(21) == bytes([ROUTE_PROTOCOL])
+        return netlink.attributes(body[12:]).get(21) == bytes([ROUTE_PROTOCOL])
     return False
-
-
-def _messages(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the type, sender's pid and body of each netlink message."""
-    offset = 0
-    while offset + HEADER.size <= len(data):
-        length, kind, _, _, sender_pid = HEADER.unpack_from(data, offset)
-        if length < HEADER.size:
-            return
-        yield kind, sender_pid, data[offset + HEADER.size : offset + length]
-        offset += (length + 3) & ~3
-
-
-def _attributes(data: bytes) -> dict[int, bytes]:
-    attributes, offset = {}, 0
-    while offset + ATTRIBUTE.size <= len(data):
-        length, kind = ATTRIBUTE.unpack_from(data, offset)
-        if length < ATTRIBUTE.size:
-            break
-        attributes[kind & 0x3FFF] = data[offset + ATTRIBUTE.size : offset + length]
-        offset += (length + 3) & ~3
-    return attributes
 
 
 def _text(attributes: dict[int, bytes], kind: int) -> str:
