@@ -114,7 +114,8 @@ def log_in_over_ssh(
     contexts = Contexts(os.environ)
     with _reaching(first):
         read = ssh.run_script(first, find_data + _READ_CA)
-    ca_pem, has_key = read.stdout, read.returncode == 0
+    ca_pem = read.output
+    has_key = read.code == 0
     known = None if token else _find_context(contexts, first, name)
     if check_ca is not None and (ca_pem or known is None):
         check_ca(ca_pem or offered_ca, bool(ca_pem))
@@ -154,7 +155,7 @@ def _locate(destination: Destination) -> tuple[Destination, HostConfig]:
     """Return the destination with the address of its API, and the host's configuration."""
     with _reaching(destination):
         ssh.connect(destination)
-        config = parse_config(ssh.run_script(destination, _READ_CONFIG).stdout)
+        config = parse_config(ssh.run_script(destination, _READ_CONFIG).output)
     if destination.api == API_DEFAULT:
         with contextlib.suppress(ValueError):  # parsing checks what the host has sent
             destination = ssh.parse_destination(f"{destination}/{join_address(*config.api)}")
@@ -203,11 +204,11 @@ def _create_token(destination: Destination, find_data: str) -> _Token:
     with _reaching(destination):
         done = ssh.run_script(destination, variables + find_data + _CREATE_TOKEN)
     try:
-        return msgspec.json.decode(done.stdout, type=_Token)
+        return msgspec.json.decode(done.output, type=_Token)
     except msgspec.MsgspecError:
         raise CommandError(
             FAILED,
             f"cannot create an API token on {destination}",
-            done.stderr,
+            done.errors,
             f"cube login {destination.url} --token-file -    prompts for an existing token",
         ) from None

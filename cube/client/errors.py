@@ -48,6 +48,10 @@ class SshFailed(OSError):
         self.needs_answer = needs_answer
 
 
+class SshTimedOut(SshFailed):
+    """Raised when ssh does not end in time."""
+
+
 class NoAgent(ClientError):
     """Raised when no address responded. `causes` lists (address, reason) pairs in the order tried."""
 

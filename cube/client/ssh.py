@@ -19,9 +19,9 @@ import tempfile
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import IO
+from typing import IO, NamedTuple
 
-from cube.client.errors import SSH_MISSING, SshFailed
+from cube.client.errors import SSH_MISSING, SshFailed, SshTimedOut
 from cube.model.parsing.addresses import is_loopback, join_address, split_address
 
 SCHEME = "ssh://"
@@ -34,7 +34,8 @@ SHARED_FOR_S = 300  # how long an unused connection stays open
 ALIVE_INTERVAL_S, ALIVE_PROBES = 5, 3  # ssh closes a dead connection within 20 s
 ERROR_BYTES_MAX = 4 << 10
 OUTPUT_BYTES_MAX = 1 << 20
-_BEGIN = "cube-output-begins"
+# Scripts print this first. Whatever precedes it comes from the user's shell or from sudo.
+BEGIN = "cube-output-begins"
 # A socket's path has at most 103 bytes on macOS. Its name has 48, and ssh appends 17 at first.
 CONTROL_DIR_CHARS_MAX = 37
 _PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._-]+")  # ssh splits or expands other characters
@@ -201,26 +202,21 @@ def _call(
     destination: Destination,
     options: Sequence[str],
     command: Sequence[str] = (),
-    script: str = "",
+    data: bytes = b"",
     *,
     asks: bool = False,
+    timeout_s: float | None = RUN_TIMEOUT_S,
 ) -> subprocess.CompletedProcess[str]:
     """Run ssh to its end. Its output goes to files, since a shared connection may hold a pipe open."""
-    with (
-        tempfile.TemporaryFile() as stdin,
-        tempfile.TemporaryFile() as stdout,
-        tempfile.TemporaryFile() as stderr,
-    ):
-        stdin.write(script.encode())
-        stdin.seek(0)
-        process = start(destination, options, command, (stdin, stdout, stderr), asks=asks)
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        process = start(destination, options, command, (subprocess.PIPE, stdout, stderr), asks=asks)
         try:
-            code = process.wait(None if asks else RUN_TIMEOUT_S)
+            process.communicate(data, timeout_s)
         except subprocess.TimeoutExpired:
-            raise SshFailed(f"timed out\n{last_words(stderr)}".strip()) from None
+            raise SshTimedOut(f"timed out\n{last_words(stderr)}".strip()) from None
         finally:
             process.terminate()  # unlike SIGKILL, this lets ssh restore the terminal
-            process.wait()
+            code = process.wait()
         stdout.seek(0)
         output = stdout.read(OUTPUT_BYTES_MAX).decode(errors="replace")
         return subprocess.CompletedProcess(process.args, code, output, last_words(stderr))
@@ -272,18 +268,40 @@ def connect(destination: Destination) -> None:
 def connect_asking(destination: Destination) -> None:
     """Open the shared connection with ssh on the terminal. Raise SshFailed on failure."""
     with _terminal:
-        done = _call(destination, (), ("exit",), asks=True)
+        done = _call(destination, (), ("exit",), asks=True, timeout_s=None)
     if done.returncode == EXIT_SSH:
         raise failure_of(destination, done.stderr)
 
 
-def run_script(destination: Destination, script: str) -> subprocess.CompletedProcess[str]:
-    """Run a short script with the host's sh, after `connect`. Raise SshFailed if ssh fails.
+class Result(NamedTuple):
+    """The outcome of a script. If it has not begun, `errors` has all that the host printed."""
 
-    The result's `stdout` omits whatever the account's start-up files print.
+    code: int
+    output: str
+    errors: str
+    has_begun: bool
+
+
+def run(destination: Destination, command: str, data: bytes, timeout_s: float) -> Result:
+    """Run a command that first prints BEGIN, with `data` as its input. Call `connect` first.
+
+    Raise SshFailed if ssh fails before the command begins, and SshTimedOut after `timeout_s`.
     """
-    done = _call(destination, (), ("sh",), f"echo {_BEGIN}; {{\n{script}\n}} </dev/null\n")
+    options = ("-o", f"ConnectTimeout={CONNECT_TIMEOUT_S}")
+    # ssh stays on the terminal, so that Ctrl-C ends it even if another thread is waiting for it.
+    done = _call(destination, options, (command,), data, asks=True, timeout_s=timeout_s)
+    before, marker, output = done.stdout.partition(f"{BEGIN}\n")
+    if marker:
+        return Result(done.returncode, output, done.stderr, has_begun=True)
     if done.returncode == EXIT_SSH:
         raise failure_of(destination, done.stderr)
-    done.stdout = done.stdout.partition(f"{_BEGIN}\n")[2]
-    return done
+    return Result(done.returncode, "", before + done.stderr, has_begun=False)
+
+
+def run_script(destination: Destination, script: str) -> Result:
+    """Run a short script with sh, whatever the account's shell. Raise SshFailed if ssh fails."""
+    data = f"echo {BEGIN}; {{\n{script}\n}} </dev/null\n".encode()
+    result = run(destination, "sh", data, RUN_TIMEOUT_S)
+    if result.code == EXIT_SSH:
+        raise SshFailed(result.errors or "the connection was lost")
+    return result

@@ -1,4 +1,7 @@
-"""Find the client of a request that has passed through proxies."""
+"""Find the client of a request that has passed through proxies.
+
+Allow lists apply the same rule inside the proxy; see client_routes in cube.sites.core.access_config.
+"""
 
 from __future__ import annotations
 

@@ -85,7 +85,8 @@ def _listening(
     modes = {"tcp": "accept", "udp": "datagram"}
     script = _LISTEN + "".join(f"listen {kind} {port:d} {modes[kind]}\n" for kind, port in ports)
     script += f"echo listening; cat; sleep {LINGER_S}"
-    argv, pipe = remote.command_line(destination, script), subprocess.PIPE
+    argv = [*destination.argv(), remote.as_root(script)]
+    pipe = subprocess.PIPE
     # Without a buffer, reading one line leaves the others for `_stop`.
     with subprocess.Popen(argv, 0, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as process:
         try:

@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import shlex
-import subprocess
-import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from cube.cli.errors import ssh_hint
 from cube.cli.exits import FAILED, FORBIDDEN, TIMED_OUT, CommandError
 from cube.client import ssh
-from cube.client.errors import SshFailed
-from cube.client.ssh import Destination
+from cube.client.errors import SshFailed, SshTimedOut
+from cube.client.ssh import Destination, Result
 from cube.model.units import format_duration, plural
 
 TIMEOUT_S = 300.0
 PARALLEL_MAX = 16
 LINES_SHOWN_MAX = 15  # the cause of a failure is at the end of the output
-# Scripts print this first. Whatever precedes it comes from the user's shell or from sudo.
-BEGIN = "--- cube ---"
 _AS_ROOT = 'test "$(id -u)" = 0 || set -- sudo -n "$@"; exec "$@"'
 _PREAMBLE = f"""\
 export LC_ALL=C PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin
-cd /; umask 022; echo {shlex.quote(BEGIN)}
+cd /; umask 022; echo {ssh.BEGIN}
 """
 # A script outlives an interrupted command. It then finishes its work, and the next one waits for it.
 EXCLUSIVELY = "trap '' HUP PIPE; exec 9>/run/cube-host.lock; flock 9\n"
@@ -33,16 +29,9 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Result(NamedTuple):
-    code: int
-    output: str
-    errors: str
-
-
-def command_line(destination: Destination, script: str) -> list[str]:
+def as_root(script: str) -> str:
     """Return the command that runs the script as root. Hosts log it, so it must hold no secret."""
-    remote = shlex.join(["sh", "-c", _AS_ROOT, "sh", "sh", "-c", _PREAMBLE + script])
-    return [*destination.argv(), remote]
+    return shlex.join(["sh", "-c", _AS_ROOT, "sh", "sh", "-c", _PREAMBLE + script])
 
 
 def attempt(
@@ -52,27 +41,19 @@ def attempt(
 
     Raise CommandError if the script did not start as root, or did not end in time.
     """
-    argv = command_line(destination, script)
     try:
         ssh.connect(destination)
-        with tempfile.TemporaryFile() as stderr:  # a shared connection may hold a pipe open
-            done = subprocess.run(
-                argv, input=data, stdout=subprocess.PIPE, stderr=stderr, timeout=timeout_s
-            )
-            errors = ssh.last_words(stderr)
-        before, has_begun, output = done.stdout.decode(errors="replace").partition(f"{BEGIN}\n")
-        if has_begun:
-            return Result(done.returncode, output, errors)
-        if done.returncode == ssh.EXIT_SSH:
-            raise SshFailed(errors)
+        try:
+            result = ssh.run(destination, as_root(script), data, timeout_s)
+        except SshTimedOut:
+            what = f"{destination} did not finish within {format_duration(round(timeout_s * 1000))}"
+            raise CommandError(TIMED_OUT, what, hint=f"ssh ssh://{destination}") from None
     except SshFailed as error:
         hint = ssh_hint(destination.url, str(error))
         raise CommandError(FAILED, f"cannot connect to {destination}", str(error), hint) from None
-    except subprocess.TimeoutExpired:
-        waited = format_duration(round(timeout_s * 1000))
-        what = f"{destination} did not finish within {waited}"
-        raise CommandError(TIMED_OUT, what, hint=f"ssh ssh://{destination}") from None
-    why = last_lines(before + errors)
+    if result.has_begun:
+        return result
+    why = last_lines(result.errors)
     hint = "connect as root, or as a user who may run sudo without a password"
     raise CommandError(FORBIDDEN, f"cannot become root on {destination}", why, hint)
 
