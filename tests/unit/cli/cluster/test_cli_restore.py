@@ -431,7 +431,7 @@ def test_unsigned_snapshot_is_never_restored(tmp_path: Path) -> None:
     file, directory = save(tmp_path / "s", a_world().state, None), tmp_path / "data"
     keys = keys_file(tmp_path / "k")
     command = ("cluster", "restore", file, "--keys", keys, "--data-dir", directory)
-    refused = cube_alone(*command, "--yes")
+    refused = cube_alone(*command)
     assert (refused.code, "is not signed" in refused.err, directory.exists()) == (1, True, False)
 
 
