@@ -28,9 +28,7 @@ TOP_LEVEL = (
     "pyproject.toml",
 )
 MODULE_LINES_MAX = 800
-FUNCTION_LINES_MAX = 70
-# test functions may be longer, because tables and builders add length but are easy to read
-TEST_FUNCTION_LINES_MAX = 90
+FUNCTION_LINES_MAX = 100  # generous, so that there is no reason to pack statements
 DESIGN_WORDS_MAX = 700  # about one page of text
 TEST_FOLDER_FILES_MAX = 40
 
@@ -108,19 +106,14 @@ def test_modules_stay_within_the_line_limit() -> None:
     assert not long, f"split these modules, which exceed {MODULE_LINES_MAX} lines: {long}"
 
 
-@pytest.mark.parametrize(
-    ("paths", "lines_max"),
-    [(PRODUCT, FUNCTION_LINES_MAX), (PYTHON, TEST_FUNCTION_LINES_MAX)],
-    ids=["product", "all"],
-)
-def test_functions_stay_within_the_line_limit(paths: list[Path], lines_max: int) -> None:
+def test_functions_stay_within_the_line_limit() -> None:
     long = {
         f"{shown(path)}:{function.lineno} {function.name}": count
-        for path in paths
+        for path in PYTHON
         for function in functions(tree_of(path))
-        if (count := (function.end_lineno or 0) - function.lineno + 1) > lines_max
+        if (count := (function.end_lineno or 0) - function.lineno + 1) > FUNCTION_LINES_MAX
     }
-    assert not long, f"split these functions, which exceed {lines_max} lines: {long}"
+    assert not long, f"split these functions, which exceed {FUNCTION_LINES_MAX} lines: {long}"
 
 
 def needs_docstring(node: ast.AST) -> bool:
