@@ -169,7 +169,7 @@ async def test_digests_are_compared_only_once_no_node_can_run_0_4_0() -> None:
     await world.tick()
     assert [node.keeper.digests.own_digest() for node in world.nodes] == [None, None, None]
     assert world.reported_state == ["", "", ""]
-    world.write(c.RaiseLevel(world.leader.feed.state.term, 6))
+    world.write(c.RaiseLevel(6))
     world.work()
     await world.tick()
     assert world.reported_state == ["", "", "replaced 20"]

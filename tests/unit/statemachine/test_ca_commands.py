@@ -100,7 +100,7 @@ def test_ca_rotation_phases_advance_in_order_and_wait_for_every_node(machine: Ma
     assert violations(machine.state) == []
     stored = machine.state.stored[StoredRef(StoredKind.SECRET, "db").key].newest
     assert (stored.version, stored.fingerprint, stored.former_fingerprint) == (1, b"n" * 32, b"")
-    assert "is over" in rejection_message(end(machine, RotationPhase.CERTIFY))
+    assert "has finished" in rejection_message(end(machine, RotationPhase.CERTIFY))
     # A value encrypted with the old key may arrive after the rotation. By then, no node can decrypt
     # it.
     assert "try again" in rejection_message(machine.do(secret(OLD, b"x")))
@@ -155,7 +155,7 @@ def test_node_cannot_join_until_all_nodes_know_the_new_ca(machine: Machine) -> N
 @pytest.mark.parametrize("key", ["another", ""])
 def test_node_cannot_register_again_with_a_different_key(machine: Machine, key: str) -> None:
     thief = facts("a", http_address="thief:7700", keys=NodeKeyFacts(certificate_key=key))
-    assert "another key" in rejection_message(machine.do(c.RegisterNode(thief)))
+    assert "a different key" in rejection_message(machine.do(c.RegisterNode(thief)))
 
 
 @pytest.mark.parametrize(

@@ -171,10 +171,10 @@ def test_exhausted_join_token_is_evicted_when_the_token_limit_is_reached() -> No
 
     for number in range(JOIN_TOKENS_MAX):
         assert create_numbered(number) == Done()
-    assert "its limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX))
+    assert "reached the limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX))
     machine.do(use(A, (7).to_bytes(32, "little")))
     assert create_numbered(JOIN_TOKENS_MAX) == Done()
-    assert "its limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX + 1))
+    assert "reached the limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX + 1))
     assert len(machine.state.trust.join_tokens) == JOIN_TOKENS_MAX
 
 

@@ -132,7 +132,10 @@ def test_multi_platform_image_counts_once_and_is_removed_as_a_whole() -> None:
         push(machine, first, tag, first + 1, first + 2)
     assert stored_images(machine) == {21: "", 22: "", 20: "b", 31: "", 32: "", 30: "c"}
     rejection = remove(machine, digest(31))
-    assert rejection == f"refused: shop/web@{short(digest(31))} is part of shop/web:c; remove that"
+    assert (
+        rejection
+        == f"refused: shop/web@{short(digest(31))} is part of shop/web:c; remove that image instead"
+    )
     run(machine, f"@{digest(32)}")
     assert remove(machine, "c") == ""
     assert stored_images(machine) == {21: "", 22: "", 20: "b", 32: ""}
@@ -257,7 +260,9 @@ def test_push_is_rejected_when_the_repository_or_image_or_blob_limit_is_reached(
     assert (
         rejection_message("shop/web", "4", image(4)) == "shop/web has reached the limit of 3 images"
     )
-    assert "would have more than 5 blobs" in rejection_message("shop/web", "3", image(3, 4, 5, 6))
+    assert "would exceed the limit of 5 blobs" in rejection_message(
+        "shop/web", "3", image(3, 4, 5, 6)
+    )
     for number in (1, 2, 3):
         machine.do(c.DeleteJob(f"job{number}"))
     for _ in range(2):  # Pushes succeed again once older images can be pruned.

@@ -179,7 +179,7 @@ def test_number_and_total_size_of_stored_values_are_limited(
     assert_rejected(put(machine, "1", "c"), RejectReason.LIMIT, "2 secrets")
     # The limit on the number of names applies to secrets and configs separately.
     assert isinstance(put_config(machine, b"12345"), StoredAccepted)
-    assert_rejected(put(machine, "2", "a"), RejectReason.LIMIT, "11 bytes", "10 are")
+    assert_rejected(put(machine, "2", "a"), RejectReason.LIMIT, "11 bytes", "the limit is 10")
     assert machine.do(c.RemoveStored(SECRET, "b")) == Done()
     assert isinstance(put(machine, "2", "a"), StoredAccepted)
 
@@ -419,7 +419,9 @@ def test_number_of_jobs_using_one_secret_is_limited(monkeypatch: pytest.MonkeyPa
         machine.submit(job_using_secret("b")),
     )
     assert_rejected(
-        machine.submit(job_using_secret("c")), RejectReason.LIMIT, "secret db is used by 2 jobs"
+        machine.submit(job_using_secret("c")),
+        RejectReason.LIMIT,
+        "secret db is already used by 2 jobs",
     )
     assert isinstance(machine.submit(job_using_secret("b", other="61")), JobAccepted)
 

@@ -159,7 +159,7 @@ def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
         ("move", "a", "z", ("data", "logs"), "", "there is no node"),
         ("backup", "a", "b", ("data", "logs"), "", "on the node that has"),
         ("backup", "a", "a", (), "", "at least one volume"),
-        ("restore", "a", "a", ("data", "data"), "", "named twice"),
+        ("restore", "a", "a", ("data", "data"), "", "listed more than once"),
         ("restore", "a", "a", ("data",), "logs", "already has a volume logs"),
         ("restore", "a", "a", ("data",), "x.cube-y", "a volume name must"),
         ("restore", "a", "a", ("data",), "cube-staging-id-a-x", "are reserved"),

@@ -128,7 +128,7 @@ def test_max_loss_and_the_cluster_setting_must_agree_whichever_changes(
     assert message in refusal(cluster.submit(spec))
     set_default(cluster, 60_000)
     assert refusal(cluster.submit(spec)) == ""
-    assert "volume data of job db needs" in refusal(set_default(cluster, default_ms))
+    assert "volume data of job db has max_loss set" in refusal(set_default(cluster, default_ms))
     assert cluster.state.settings.volumes.standby_ms == 60_000
     cluster.submit(database(options=Options()))
     assert refusal(set_default(cluster, default_ms)) == ""
