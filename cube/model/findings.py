@@ -119,6 +119,8 @@ class NoQuorum(Finding, frozen=True):
 
 
 class ClusterWarning(Finding, frozen=True):
+    """A warning that was put into words where it was detected (see cluster_warnings)."""
+
     code = FindingCode.WARNING
     # Release 0.4.0 takes the headline from the record's `detail`.
     stored = {"detail": "headline", "name": "detail", "number": "count"}
@@ -144,6 +146,8 @@ class NodeFinding(Finding, frozen=True):
 
 
 class NodeDown(NodeFinding, frozen=True):
+    """A node has been declared down, or has left."""
+
     code = FindingCode.NODE_DOWN
     stored = {"name": "jobs"}
     jobs: str = ""  # lists the jobs that are down as a result
@@ -333,6 +337,8 @@ class VolumeFinding(Finding, frozen=True):
 
 
 class FailoverPossible(VolumeFinding, frozen=True):
+    """A volume with a standby has lost its node."""
+
     code = FindingCode.FAILOVER_POSSIBLE
     stored = {"name": "failover_id"}
     failover_id: str  # empty until a failover has begun
@@ -444,6 +450,8 @@ class SiteFailing(JobFinding, frozen=True):
 
 
 class CertificateFailed(Finding, frozen=True):
+    """A site's certificate cannot be issued or renewed."""
+
     code = FindingCode.CERTIFICATE
     stored = {"name": "job"}
     host: str
@@ -487,6 +495,8 @@ class DnsFailed(Finding, frozen=True):
 
 
 class DnsForeign(Finding, frozen=True):
+    """Some names in the managed zone have records that Cube did not create."""
+
     code = FindingCode.DNS_FOREIGN
     stored = {"detail": "hosts", "name": "quoted_hosts", "number": "count"}
     zone: str

@@ -332,7 +332,7 @@ async def test_failover_that_is_acknowledged_at_once_is_still_announced(api: Ser
     await cube(api, "volume ack data")
     due = finding(world, FindingCode.FAILED_OVER)
     assert due is not None
-    world.do(c.RecordFindings((due,), ()))
+    world.do(c.RecordFindings((due.record(),), ()))
     assert finding(world, FindingCode.FAILED_OVER) is None
 
 
