@@ -281,7 +281,8 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
                     hint = "remove host: a published port is already open on every node"
                     table.errors.add(f"{path}.{key}", "is the same as the host port", hint)
                 elif owner:
-                    taken = f"{clash}/{port.protocol.value} is already used by {owner}"
+                    other = table.spelling.path(owner)
+                    taken = f"{clash}/{port.protocol.value} is already used by {other}"
                     table.errors.add(f"{path}.{key}", taken, hint)
                 else:
                     owners.update({(n, port.protocol): path for n in numbers})

@@ -40,7 +40,6 @@ from cube.model.views.dry_runs import (
 )
 from cube.model.views.forecast import HostForecastView
 from cube.model.views.jobs import JobView
-from cube.model.views.why import ExplanationView
 
 if TYPE_CHECKING:
     from cube.model.job import JobSpec
@@ -172,7 +171,11 @@ def _show(
         out()
         _print_groups(style, found.groups, "SERVICE" if format_ == "compose" else "GROUP")
     _print_moves(style, found.moves, "")
-    _print_explanations_and_cutoff(found.explanations, found.cut)
+    if found.explanations:
+        out()
+        print_explanations(found.explanations, out)
+    if found.cut:
+        out(f"note: {found.cut}")
     if found.fails:
         out(f"the rollout would fail: {clean(found.fails)}")
     for line in risk_lines(found.risks) if code != OK else ():
@@ -359,11 +362,3 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
     )
     if len(rows) > ROWS_SHOWN:
         out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}; use -o json to see them all")
-
-
-def _print_explanations_and_cutoff(explanations: Sequence[ExplanationView], cut: str) -> None:
-    if explanations:
-        out()
-        print_explanations(explanations, out)
-    if cut:
-        out(f"note: {cut}")
