@@ -55,7 +55,7 @@ class World:
 
     async def call_back(
         self, address: str, ca_pem: str, request: CallBackRequest
-    ) -> CallBackReport | EnrolRefusal | None:
+    ) -> CallBackReport | EnrolRefusal:
         return await self.service.call_back(PUBLIC, request)
 
     def join(self, secret: bytes = SECRET, *, may_learn: bool = True) -> EnrolRefusal | None:

@@ -152,8 +152,7 @@ async def test_invalid_exec_request_is_rejected(order: str | bytes, code: str) -
             await (socket.send_str(order) if isinstance(order, str) else socket.send_bytes(order))
             [received] = await receive_all(socket)
             assert received["problem"]["code"] == code
-            # An unknown field may come from a newer CLI, so the error suggests an upgrade.
-            assert ("upgrade" in str(received["problem"])) == ("colums" in str(order))
+            assert ("colums" in str(received["problem"])) == ("colums" in str(order))
         assert api.local_tasks.sessions == []
 
 

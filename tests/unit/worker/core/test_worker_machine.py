@@ -171,7 +171,8 @@ def test_attempt_that_may_have_started_is_killed_before_the_next_attempt_starts(
     bench = Bench(make_task())
     [prepare] = bench.first
     [start] = bench.done(prepare)
-    assert bench.failed(start, "engine_down", transient=True) == []
+    [survey] = bench.failed(start, "engine_down", transient=True)
+    assert isinstance(survey, do.Survey)
     again = [item for item in bench.step(after_ms=1000) if not isinstance(item, do.Report)]
     assert again == [do.Start(again[0].token, "fake", start.launch, test_ports=False)]
     [kill] = bench.failed(again[0], "command_not_found", transient=False)
@@ -220,7 +221,8 @@ def test_driver_notifications_about_other_attempts_are_ignored() -> None:
 def test_failed_inspection_changes_nothing_and_is_retried() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     [inspect] = bench.step(i.Observed("fake", seen(RunState.EXITED)))
-    assert bench.failed(inspect, "engine_down", transient=True) == []
+    [survey] = bench.failed(inspect, "engine_down", transient=True)
+    assert isinstance(survey, do.Survey)
     [again] = bench.step(after_ms=1000)
     assert isinstance(again, do.Inspect)
 
@@ -262,7 +264,8 @@ def test_task_output_is_removed_only_when_the_cluster_forgets_the_task() -> None
     assert not any(isinstance(one, do.Remove) for one in hour)
     [remove] = [one for one in bench.want() if isinstance(one, do.Remove)]
     assert remove == do.Remove(remove.token, "fake", ID, keep_logs=False)
-    assert bench.failed(remove, "engine_down", transient=True) == []
+    [survey] = bench.failed(remove, "engine_down", transient=True)
+    assert isinstance(survey, do.Survey)
     [again] = [one for one in bench.step(after_ms=60_000) if isinstance(one, do.Remove)]
     assert not again.keep_logs
     bench.done(again)
@@ -359,7 +362,8 @@ def test_worker_schedules_a_new_wakeup_after_its_timer_fires() -> None:
     [recover] = bench.worker.step([], at_ms)
     assert isinstance(recover, do.Recover)
     failed = i.InstructionFailed(recover.token, "engine_down", "", True)
-    [wake] = bench.worker.step([failed], at_ms)
+    [survey, wake] = bench.worker.step([failed], at_ms)
+    assert isinstance(survey, do.Survey)
     assert wake == do.WakeAt(at_ms + 1000)
 
 
