@@ -275,7 +275,8 @@ def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
     wanted = msgspec.structs.replace(
         entry,
         format=job.versions[-1].format,
-        actor=f"rollback of v{deployment.version}",
+        # An actor counts towards the state's digest, so every release must spell it alike.
+        actor=f"rollback of version {deployment.version}",
         reason="",
     )
     return add_version(draft, job, wanted, rolls_back=deployment.version, is_rollback=True)
