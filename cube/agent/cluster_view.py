@@ -9,7 +9,6 @@ from typing import Protocol
 
 import immutables
 
-from cube.cluster.backups import failed_backups
 from cube.cluster.core.clocks import wrong_clocks
 from cube.cluster.core.voter_selection import ONE_VOTER
 from cube.cluster.leader_clock import LeaderClock
@@ -41,6 +40,7 @@ from cube.model.levels import versions
 from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
 from cube.model.security.join_tokens import endless_token_warnings, enrolment_warnings
+from cube.model.units import listed
 from cube.model.views.forecast import HostForecastView
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
@@ -59,6 +59,7 @@ from cube.statemachine.handlers.rotation import behind
 
 # Time to wait for the new leader after a leadership transfer. A short wait is enough, because a new
 # leader sends its first message immediately.
+NAMED_MAX = 5  # maximum number of nodes named in a warning
 SUCCESSOR_TIMEOUT_S = 2.0
 SUCCESSOR_POLL_INTERVAL_S = 0.02
 
@@ -125,6 +126,18 @@ def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[Wa
         and (member.state, member.lineage) == ("alive", status.lineage)
         and member.stats is not None
         and member.stats.applied_index > status.commit_index
+    ]
+
+
+def failed_backups(members: Sequence[MemberView]) -> list[str]:
+    """Return one warning for each distinct reason why nodes cannot write backups."""
+    names: dict[str, list[str]] = {}
+    for member in members:
+        if member.state == "alive" and member.stats is not None and member.stats.backup_fault:
+            names.setdefault(member.stats.backup_fault, []).append(member.name)
+    return [
+        f"no new backups from {listed(sorted(nodes), NAMED_MAX)}: {fault}"
+        for fault, nodes in sorted(names.items())
     ]
 
 

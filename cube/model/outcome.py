@@ -33,6 +33,12 @@ class Rejected(msgspec.Struct, frozen=True, tag="rejected"):
     message: Prose
 
 
+def stale_term(proposed: int, current: int) -> Rejected:
+    """Return the rejection of a command from a leader that has since been replaced."""
+    message = f"proposed in term {proposed}, but the current term is {current}"
+    return Rejected(RejectReason.STALE_TERM, message)
+
+
 class Done(msgspec.Struct, frozen=True, tag="done"):
     """A successful result without details. `changed` is False if the command had no effect."""
 

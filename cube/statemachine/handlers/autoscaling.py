@@ -12,7 +12,7 @@ from cube.model import commands as c
 from cube.model.autoscaling import ScaleReason, describe
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.events import JobEvent
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps
 
@@ -23,10 +23,7 @@ _LIMITS = (ScaleReason.AT_MAX, ScaleReason.REVOKED)
 def autoscale(draft: Draft, body: c.AutoscaleGroup) -> Outcome:
     """Record the decision and set the count, unless the job has changed since it was made."""
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     job, name = draft.job(body.job_id), body.group
     decision = replace(body.decision, at_ms=draft.now_ms)
     group = None if job is None or job.stopped else job.spec.groups.get(name)

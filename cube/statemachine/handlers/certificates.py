@@ -20,7 +20,7 @@ from cube.model.network.certificates import (
     CertificateStage,
     Challenge,
 )
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.model.storage.stored_values import CERT, StoredKind, StoredRef
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import stored
@@ -32,10 +32,7 @@ def change(
     draft: Draft, body: c.AdvanceCertificate | c.NoteTxtRecords | c.ForgetCertificates
 ) -> Outcome:
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     if isinstance(body, c.ForgetCertificates):
         return _forget(draft, body.names)
     if isinstance(body, c.NoteTxtRecords):

@@ -14,7 +14,7 @@ from cube.model.dns import (
     TakeOverRecords,
 )
 from cube.model.entry_nodes import entry_nodes
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.model.published_records import is_published, node_records
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
@@ -47,10 +47,7 @@ def _take_over(draft: Draft, body: TakeOverRecords) -> Outcome:
 
 def _record(draft: Draft, body: RecordDnsNames) -> Outcome:
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     if body.settings != draft.settings.ingress.dns:
         return Rejected(RejectReason.CONFLICT, "the DNS settings have changed")
     names = {name: one for name, one in draft.dns_names.items() if name not in body.forgotten}

@@ -6,7 +6,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.failovers import given_up_at_ms, lacks_last_copy, leases_of_set, usable_copy
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason, stale_term
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -27,10 +27,7 @@ def change(draft: Draft, body: FenceFailover | AcknowledgeFailover) -> Outcome:
 
 def _fence(draft: Draft, body: FenceFailover) -> Outcome:
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     operation = draft.storage.operation(body.id)
     if operation is None or operation.request.kind is not OperationKind.FAILOVER:
         return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")

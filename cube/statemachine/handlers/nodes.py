@@ -11,7 +11,7 @@ from cube.model.job import DriverName, JobType
 from cube.model.launch import STATE_FACT
 from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason, stale_term
 from cube.model.reasons import NodeReason
 from cube.model.restarts import (
     AWAY_MS_MAX,
@@ -133,10 +133,7 @@ def _free_name(draft: Draft, wanted: str, node_id: NodeId) -> str:
 def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
     """Set the node's status. If the node is down, mark its unfinished tasks as lost."""
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)

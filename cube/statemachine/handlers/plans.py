@@ -18,6 +18,7 @@ from cube.model.outcome import (
     RefusedPlacement,
     Rejected,
     RejectReason,
+    stale_term,
 )
 from cube.model.parsing.addresses import is_loopback
 from cube.model.reasons import DATA_REPLACED, StopReason
@@ -42,10 +43,7 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
     The whole plan is rejected if it is malformed or was made in another leader's term.
     """
     if plan.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {plan.term}, but the current term is {draft.term}",
-        )
+        return stale_term(plan.term, draft.term)
     problem = _malformed(plan)
     if problem:
         return Rejected(RejectReason.INVALID, problem)

@@ -24,7 +24,7 @@ from cube.model.cron_runs import CronState, Run
 from cube.model.deployment import Deployment
 from cube.model.images.repository import PushedImage, Repository
 from cube.model.network.certificates import Challenge, SiteCertificate
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.outcome import Done, Outcome, stale_term
 from cube.model.security.join_tokens import Enrolled, JoinTokenRecord
 from cube.model.security.rotation import CaRotation
 from cube.model.security.trust import TokenRecord, TrustState
@@ -188,10 +188,7 @@ def _resumed(state: ClusterState, after_ms: int) -> ClusterState:
 
 def announce_correction(draft: Draft, body: c.CorrectTime) -> Outcome:
     if body.term != draft.term:
-        return Rejected(
-            RejectReason.STALE_TERM,
-            f"proposed in term {body.term}, but the current term is {draft.term}",
-        )
+        return stale_term(body.term, draft.term)
     if body.ahead_ms > 0:
         announce(draft, "time_corrected", "", f"was {format_duration(body.ahead_ms)} ahead")
     return Done()

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.agent.cluster_view import ahead_of_leader
-from cube.cluster.backups import failed_backups
+from cube.agent.cluster_view import ahead_of_leader, failed_backups
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import RaftRole
 from tests.fakes.cluster import FakeCluster
