@@ -193,9 +193,10 @@ def bypasses(spec: JobSpec, spelling: Spelling) -> Iterator[str]:
             yield f"{spelling.group(name)}: the tasks listen on the host's network, {effect}"
             continue
         own = group.ports.get(site_port(group))
-        for opening in {
+        direct = {
             opening.name: opening for opening in openings(group) if opening.way is not Way.SITE
-        }.values():
+        }
+        for opening in direct.values():
             is_same = own is None or own.target in opening.port.numbers(opening.port.target)
             if is_same and opening.port.protocol is Protocol.TCP:
                 yield (

@@ -75,9 +75,16 @@ class Sample(Cluster):
         elif task.attempt < ATTEMPTS:
             if task.state is TaskState.SCHEDULED:
                 self.report(task, "running")
-            message = f"exited with code 1; restarting in 10s (attempt {task.attempt + 1})"
+            cause = "exited with code 1"
+            message = f"{cause}; restarting in 10s (attempt {task.attempt + 1})"
             self.report(
-                task, "pending", task.attempt + 1, exit_code=1, reason="exited", message=message
+                task,
+                "pending",
+                task.attempt + 1,
+                exit_code=1,
+                reason="exited",
+                message=message,
+                cause=cause,
             )
 
 

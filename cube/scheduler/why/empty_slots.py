@@ -72,11 +72,8 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     cause = "; ".join(homes if is_said else [*homes, tally(explained)]) + after
     summary = f"{count} cannot be placed: {cause}"
     # cube.manager.suggestions finds further remedies by simulating changes.
-    hints = (
-        ()
-        if failure is None
-        else start_failure_advice(failure.code, view.name, view.job.spelling) or ()
-    )
+    if failure is not None:
+        hints = start_failure_advice(failure.code, view.name, view.job.spelling) or ()
     hints = hints or _platform_hints(view, explained)
     if request.only_on:
         hints = (*hints, *restore_hints(view, slots))

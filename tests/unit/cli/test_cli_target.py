@@ -148,11 +148,11 @@ def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_give
     ],
 )
 def test_connection_error_suggests_the_dev_command_only_if_no_address_was_given(
-    capsys: pytest.CaptureFixture[str], cause: str, has_address: bool, hint: str
+    capsys: pytest.CaptureFixture[str], cause: Unreachable | str, has_address: bool, hint: str
 ) -> None:
     assert report(NoAgent([("https://10.0.0.1:7701", cause)]), has_address=has_address) == 7
     err = capsys.readouterr().err
-    assert cause in err
+    assert str(cause) in err
     assert hint in err
     if has_address:
         assert "start a temporary cluster" not in err

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from cube.client import ApiProblem, BadAnswer, Client, NoAgent, StreamBroken, retries
+from cube.client.errors import Unreachable
 from cube.client.transport import Address, parse_address
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.launch import LogChunk
@@ -180,7 +181,7 @@ async def test_write_on_dropped_connection_is_retried_with_same_idempotency_key(
         with Client([f"127.0.0.1:{port}"]) as client, pytest.raises(NoAgent) as caught:
             await in_thread(lambda: client.submit(HELLO))
         assert len(keys) == 3 and keys[1] == keys[2]
-        assert "closed" in caught.value.causes[0][1]
+        assert caught.value.causes[0][1] is Unreachable.CONNECTION_CLOSED
         dropping.close()
         await dropping.wait_closed()
 

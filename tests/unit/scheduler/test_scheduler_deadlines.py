@@ -111,11 +111,11 @@ def test_restarts_of_a_never_healthy_task_do_not_extend_the_rollout_deadline() -
 
 
 def test_rollout_waits_for_a_slow_image_pull_but_not_a_failing_one() -> None:
-    for message, version in (("", 2), ("cannot pull x; retrying", 3)):
+    for reason, version in (("", 2), ("pull_failed", 3)):
         cluster = cluster_during_update(
             update=UpdatePolicy(order=UpdateOrder.START_FIRST, deadline_ms=60_000)
         )
-        cluster.report(starting_task(cluster).id, "preparing", message=message)
+        cluster.report(starting_task(cluster).id, "preparing", reason=reason)
         pass_ms(cluster, 900_000)
         assert cluster.deployment().version == version
 

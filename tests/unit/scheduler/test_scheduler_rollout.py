@@ -233,7 +233,7 @@ def test_deployment_deadline_message_says_why_tasks_are_pending() -> None:
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.plan()
     new = next(task for task in cluster.state.tasks.values() if task.version == 2)
-    cluster.report(new.id, "preparing", message="cannot pull x; trying again")
+    cluster.report(new.id, "preparing", reason="pull_failed", message="cannot pull x; trying again")
     cluster.now_ms = cluster.deployment().clock_at_ms + START_FIRST.deadline_ms
     cluster.plan()
     found = cluster.state.jobs[cluster.state.job_names["web"]]

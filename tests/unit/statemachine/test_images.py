@@ -117,5 +117,5 @@ def test_task_report_from_previous_release_still_decodes() -> None:
     report = c.TaskReport(tasks_by_slot(machine_with_tasks()[0])[0].id, 1, TaskState.RUNNING)
     encoded = msgspec.msgpack.encode(report)
     fields = msgspec.msgpack.decode(encoded)
-    assert [fields.pop() for _ in range(7)] == [None, [], 0, 0, False, 0, ""]
+    assert [fields.pop() for _ in range(8)] == ["", None, [], 0, 0, False, 0, ""]
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=c.TaskReport) == report

@@ -293,11 +293,11 @@ def test_reason_for_a_failed_placement_includes_the_required_and_available_resou
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
 
-def test_scheduling_failure_message_does_not_repeat_the_value_of_a_node_attribute(
+def test_scheduling_failure_message_shows_the_value_of_a_node_attribute_if_known(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     message = "constraint node.name == c is not met"
-    for have, expected in (("a", f"{message} (a)"), ("c", message)):
+    for have, expected in (("a", f"{message} (a)"), ("", message)):
         item = ExplanationView(
             job="j",
             group="g",
