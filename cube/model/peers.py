@@ -18,9 +18,8 @@ from cube.model.images.references import canonical, repository
 QUORUM_MIN = 3  # fewer members cannot lose one and keep a majority
 _NUMBERING = re.compile(r"(\d+|(?<=[\d_-])[a-z])$")
 
-Family = dict[
-    str, frozenset[str]
-]  # for each service, the storage that its tasks have to themselves
+# For each service, the storage that its tasks have to themselves.
+Family = dict[str, frozenset[str]]
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):

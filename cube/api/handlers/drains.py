@@ -21,6 +21,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.exposure import public_ports_of
 from cube.model.job import JobType
+from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.task import Task
 from cube.model.views.dry_runs import VolumeSetView
@@ -32,6 +33,7 @@ from cube.scheduler.group_pass import moves_when_drained
 # How long a task or a volume may lack a place after the drain's last step. A slot usually gets a
 # new task within a second after its old task has stopped.
 PLACEMENT_WAIT_MS = 5_000
+HICCUP_MS = 15_000  # how long a volume waits for a silent node, without which it may have to stay
 
 
 class ProgressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,6 +82,7 @@ def drain_view(
     is_draining = node.drain_deadline_ms is not None
     lacks_place = bool(unplaced or staying_sets) or any(seen[name] for name in finished)
     may_find_place = lacks_place and _has_recent_step(state, node, gone, now_ms)
+    may_find_place |= bool(staying_sets) and _has_hiccup(state, now_ms)
     rows: dict[str, Task | Unplaced] = {**pending, **moving, **placed}
     return DrainView(
         draining=is_draining,
@@ -187,6 +190,13 @@ def _has_recent_step(state: ClusterState, node: Node, gone: Collection[str], now
     times_ms = [task.state_at_ms for task in state.tasks_of_node(node.id) if task.name in gone]
     times_ms += [move.step_at_ms for move in _moves(state, node)]
     return any(now_ms - at_ms < PLACEMENT_WAIT_MS for at_ms in times_ms)
+
+
+def _has_hiccup(state: ClusterState, now_ms: int) -> bool:
+    return any(
+        node.status is NodeStatus.SUSPECT and now_ms - node.status_at_ms < HICCUP_MS
+        for node in state.nodes.values()
+    )
 
 
 def _row_view(state: ClusterState, row: Task | Unplaced) -> TaskView:

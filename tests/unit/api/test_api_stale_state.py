@@ -19,6 +19,7 @@ MAY_DIFFER = {"transfer_leadership"}
 async def test_lagging_node_answers_every_write_like_an_up_to_date_node() -> None:
     current, behind = await story.run_steps(), await story.run_steps(is_behind=True)
     reads = {name_of(route) for route in described(ROUTES) if route.method == "GET"}
+    reads.add("show_drain")  # a POST only because it has a body
     differ = {name for name in current if current[name] != behind[name]}
     assert differ <= MAY_DIFFER | reads
 

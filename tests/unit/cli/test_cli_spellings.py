@@ -74,7 +74,7 @@ async def test_group_and_task_names_are_accepted_in_every_supported_format() -> 
             ("scale one 3 --detach", 0, "one v2 scales web to 3"),
             ("scale shop.web 1 --detach", 0, "shop v2 scales web to 1"),
             ("restart shop.web.0", 0, "restarting shop.web.0"),
-            ("restart shop.db --detach", 0, "restarting shop.db.0"),
+            ("restart shop.db --detach", 0, "shop v3 restarts db"),
             ("stop shop.web", 2, "cube scale shop/web=0"),
         ):
             found = await cube(api, words)

@@ -290,8 +290,7 @@ def test_group_restart_keeps_the_image_that_its_tasks_run() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)
-    [name] = shop(machine).spec.groups
-    assert changed(machine.do(c.RestartJob("shop", asks_anew=True, group=name)))
+    assert changed(machine.do(c.RestartJob("shop", asks_anew=True, group="web")))
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 

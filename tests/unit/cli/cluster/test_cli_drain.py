@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cube.api.handlers.drains import PLACEMENT_WAIT_MS, drain_view
+from cube.api.handlers.drains import HICCUP_MS, PLACEMENT_WAIT_MS, drain_view
 from cube.api.render import explanation_view
 from cube.cli.commands.nodes import drain
 from cube.cli.commands.nodes.drain import DrainWatch
@@ -85,6 +85,16 @@ async def test_api_and_command_line_report_the_same_result_of_a_drain() -> None:
     assert "report.web.0 stays on n1" in done.err
 
 
+def test_drain_does_not_leave_a_volume_behind_while_its_target_is_briefly_silent() -> None:
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    world = World()
+    world.running(job_spec(db={"driver": "docker", "image": "x", "ports": {}, "mounts": mounts}))
+    seen = start_drain(world)
+    world.do(c.SetNodeStatus(world.term, world.state.node_names["n2"], NodeStatus.SUSPECT))
+    assert not progress(world, seen).done
+    assert progress(world, seen, HICCUP_MS).done
+
+
 def test_drain_gives_a_stopped_task_a_moment_to_be_placed() -> None:
     world = World()
     [task] = world.running(job_spec("shop"), "n1")
@@ -94,15 +104,16 @@ def test_drain_gives_a_stopped_task_a_moment_to_be_placed() -> None:
     assert progress(world, seen, PLACEMENT_WAIT_MS).done
 
 
-@pytest.mark.parametrize("health", [Health.HEALTHY, Health.UNHEALTHY])
-def test_drain_waits_for_a_replacement_only_if_the_task_was_healthy(health: Health) -> None:
+@pytest.mark.parametrize("state", ["running", "preparing"])
+def test_drain_waits_for_a_replacement_only_if_the_task_was_healthy(state: str) -> None:
     world = World()
-    [task] = world.running(job_spec("shop"), "n1")
-    world.report(task, "running", health=health)
+    world.submit(job_spec("shop"))
+    task = world.report(world.assign("shop", "web", [0], "n1")[0], state)
     seen = start_drain(world)
+    world.report(task, "running")
     stop(world, task)
     [replacement] = world.assign("shop", "web", [0], "n2")
-    assert progress(world, seen, PLACEMENT_WAIT_MS).done == (health is Health.UNHEALTHY)
+    assert progress(world, seen, PLACEMENT_WAIT_MS).done == (state != "running")
     world.report(replacement, "running", health=Health.HEALTHY)
     assert progress(world, seen).done
 

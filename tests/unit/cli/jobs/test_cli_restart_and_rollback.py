@@ -8,12 +8,15 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
+from cube.model.job import UpdatePolicy
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import served
 from tests.support.builders import group, job, job_spec
 from tests.support.command_line import cube
 
-SHOP = job("shop", {"web": group(count=3), "db": group()})
+SHOP = job(
+    "shop", {"web": group(count=3, update=UpdatePolicy(min_healthy_ms=10_000)), "db": group()}
+)
 
 
 def running_shop() -> Cluster:
@@ -28,10 +31,10 @@ async def test_group_restart_replaces_only_that_group_after_the_client_has_gone(
     through: str,
 ) -> None:
     cluster = running_shop()
-    before = {task.id for task in cluster.live("shop")}
+    before = set(cluster.state.tasks)
 
     def replaced() -> list[str]:
-        return [task.group for task in cluster.live("shop") if task.id not in before]
+        return [task.group for task in cluster.state.tasks.values() if task.id not in before]
 
     async with served(cluster) as api:
         if through == "api":
