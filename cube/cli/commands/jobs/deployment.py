@@ -17,7 +17,7 @@ from cube.cli.output import Style, age, listing, note, out, print_json_result, r
 from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import retry_during_outages
-from cube.model.views.jobs import DeploymentView
+from cube.model.views.jobs import DeploymentView, JobVersionView
 
 FINAL_STATUSES = ("successful", "failed", "rolled_back")
 
@@ -62,14 +62,20 @@ def rollback(
     """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
-    for entry in () if yes else client.versions(job_name):
-        is_target = entry.rollback_target if number is None else entry.version == number
-        if is_target and entry.reverts:
-            confirm(f"roll back job {job_name}{settings.at_cluster}", entry.reverts, yes=yes)
+    if not yes and (warnings := _rollback_warnings(client.versions(job_name), number)):
+        confirm(f"roll back job {job_name}{settings.at_cluster}", warnings, yes=yes)
     started_at = time.monotonic()
     changed = client.roll_back(job_name, number)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
     follow(settings, client, changed, verb, began=started_at, detach=detach)
+
+
+def _rollback_warnings(versions: list[JobVersionView], number: int | None) -> tuple[str, ...]:
+    """Return the agent's warnings about a rollback to version `number`, or to the default one."""
+    default = next((entry.version for entry in versions if entry.rollback_target), None)
+    if default is None and any(entry.uses != versions[0].uses for entry in versions):
+        return ("this may revert a secret to an old value; the agent is too old to tell",)
+    return next((entry.reverts for entry in versions if entry.version == (number or default)), ())
 
 
 @group("deployment")
